@@ -44,7 +44,7 @@ fn write(blocks: u32) -> Envelope {
         version: Version::new(generation, Seq::new(9).unwrap()),
         stable: Version::new(generation, Seq::new(8).unwrap()),
         data: WriteData::Data { bytes, checksums },
-        puts_back: false,
+        is_undo: false,
     };
     Envelope::new(Correlation(1), Message::Write(write))
 }

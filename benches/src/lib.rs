@@ -16,6 +16,7 @@
 
 pub mod aims;
 pub mod attach;
+pub mod backups;
 pub mod calls;
 pub mod ceph;
 pub mod cost;
@@ -26,7 +27,6 @@ pub mod matrix;
 pub mod meta;
 pub mod migrate;
 pub mod neighbours;
-pub mod offsite;
 pub mod path;
 pub mod rebuild;
 pub mod report;

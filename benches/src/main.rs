@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cairn_allocator as _;
+use cairn_benches::backups::{self, BackupsOptions};
 use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
-use cairn_benches::offsite::{self, OffsiteOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
 use cairn_benches::size::{self, SizeOptions};
@@ -49,8 +49,8 @@ enum Benches {
     Size(SizeOptions),
     /// What snapshots and clones cost. Example: cargo run --release -p cairn-benches -- snapshots
     Snapshots(SnapshotsOptions),
-    /// What a backup to MinIO costs. Example: cargo run --release -p cairn-benches -- offsite
-    Offsite(OffsiteOptions),
+    /// What a backup to MinIO costs. Example: cargo run --release -p cairn-benches -- backups
+    Backups(BackupsOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
     Threads(ThreadsOptions),
     /// What a guest feels of its live migration. Example: cargo run --release -p cairn-benches -- migrate
@@ -277,7 +277,7 @@ fn main() -> ExitCode {
         Benches::Meta(options) => meta::run(&options),
         Benches::Limits(options) => limits::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
-        Benches::Offsite(options) => offsite::run(&options),
+        Benches::Backups(options) => backups::run(&options),
         Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {

@@ -334,7 +334,7 @@ impl Device {
                 version: version(self.sent),
                 stable: Version::ZERO,
                 data,
-                puts_back: false,
+                is_undo: false,
             })
         } else {
             Message::Read(Read {
@@ -342,7 +342,7 @@ impl Device {
                 group,
                 layer,
                 range,
-                blocks: Blocks::Shown,
+                blocks: Blocks::Visible,
             })
         };
         self.send(sender, load.class, message);

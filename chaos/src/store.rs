@@ -41,8 +41,8 @@ impl StoreTotals {
             .map(|failure| {
                 serde_json::json!({
                     "seed": failure.seed,
-                    "moment": failure.moment,
-                    "words": failure.words,
+                    "moment": failure.crash_point,
+                    "words": failure.message,
                     "replay": failure.replay(),
                 })
             })
@@ -60,7 +60,7 @@ impl StoreTotals {
             "merges": self.done.merges,
             "cuts_while_formatting": self.done.formatted,
             "blocks_written": self.done.blocks_written,
-            "moments": self.done.moments,
+            "moments": self.done.crash_points,
             "recoveries": self.done.recoveries,
             "nested_recoveries": self.done.nested,
         })
@@ -82,7 +82,7 @@ impl std::fmt::Display for StoreTotals {
             done.moved,
             done.moved_for_room,
             done.no_space,
-            done.moments,
+            done.crash_points,
             done.recoveries,
             done.nested,
             done.formatted
@@ -96,7 +96,7 @@ pub fn run(seeds: Seeds, moment: Option<u64>, mut progress: impl FnMut(&StoreTot
     let run = |seed| {
         let run = CrashRun {
             only: moment,
-            ..CrashRun::of_seed(seed)
+            ..CrashRun::from_seed(seed)
         };
         run.run()
     };

@@ -16,7 +16,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 use cairn_client::core::api::VolumeDescription;
-use cairn_client::driver::{Running, Settings};
+use cairn_client::driver::{DriverHandle, Settings};
 use cairn_client::fencing::api::ClaimMode;
 use cairn_client::frontend::{Context, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag};
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
@@ -51,14 +51,18 @@ pub(crate) struct Policy {
     pub(crate) is_read_only: bool,
 }
 
-pub(crate) async fn serve(credential: &Credential, socket: &Path, policy: Policy) -> Result<Running, Box<dyn Error>> {
+pub(crate) async fn serve(
+    credential: &Credential,
+    socket: &Path,
+    policy: Policy,
+) -> Result<DriverHandle, Box<dyn Error>> {
     let listener = UnixListener::bind(socket)?;
     let port = Box::new(Port { listener, policy });
     let settings = Settings {
         threads: 2,
         ..Settings::default()
     };
-    Ok(Running::start(MetaClient::of(credential), "toy", settings, vec![port]).await?)
+    Ok(DriverHandle::start(MetaClient::of(credential), "toy", settings, vec![port]).await?)
 }
 
 struct Port {
@@ -119,11 +123,11 @@ impl Frontend for Connection {
             Event::Opened(Ok(volume)) => {
                 let guest = cx.name_guest(self.guest.as_deref(), None, "a toy");
                 cx.begin_session(guest, ClaimMode::Local, None);
-                self.answer(Ok(volume.size.0));
+                self.respond(Ok(volume.size.0));
             }
             Event::Described(Err(error)) | Event::Opened(Err(error)) => {
                 self.guest = None;
-                self.answer(Err(error.to_string()));
+                self.respond(Err(error.to_string()));
             }
             _ => {}
         }
@@ -133,9 +137,9 @@ impl Frontend for Connection {
     fn complete(&mut self, _tag: Tag, result: Result<VolumeReply, VolumeError>) {
         self.in_flight -= 1;
         match result {
-            Ok(VolumeReply::Read(pieces)) => self.answer(Ok(pieces[0][0].into())),
-            Ok(_) => self.answer(Ok(0)),
-            Err(error) => self.answer(Err(error.to_string())),
+            Ok(VolumeReply::Read(pieces)) => self.respond(Ok(pieces[0][0].into())),
+            Ok(_) => self.respond(Ok(0)),
+            Err(error) => self.respond(Err(error.to_string())),
         }
     }
 
@@ -164,7 +168,7 @@ impl Connection {
         {
             let line: Vec<u8> = self.input.drain(..=end).collect();
             if self.request(cx, &String::from_utf8_lossy(&line)).is_none() {
-                self.answer(Err("this request is not possible here".to_string()));
+                self.respond(Err("this request is not possible here".to_string()));
             }
         }
         if !self.output.is_empty() {
@@ -188,7 +192,7 @@ impl Connection {
                 cx.describe(volume, Lookup::NameOrOpen);
                 return Some(());
             }
-            (["size"], true) => return cx.size().map(|size| self.answer(Ok(size))),
+            (["size"], true) => return cx.size().map(|size| self.respond(Ok(size))),
             (["read", offset], true) => VolumeOp::Read {
                 offset: offset.parse().ok()?,
                 length: 1,
@@ -204,8 +208,8 @@ impl Connection {
         Some(())
     }
 
-    fn answer(&mut self, answer: Result<u64, String>) {
-        let line = answer.map_or_else(
+    fn respond(&mut self, response: Result<u64, String>) {
+        let line = response.map_or_else(
             |message| format!("error {message}\n"),
             |number| format!("ok {number}\n"),
         );

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accounts_are_found_by_their_whole_name_or_by_number() {
+    fn accounts_are_found_by_their_full_name_or_by_number() {
         assert_eq!(
             (user_id("root"), group_id("root"), group_id("77")),
             (Ok(0), Ok(0), Ok(77))

@@ -25,9 +25,9 @@ use crate::core::api::{MetaError, VolumeDescription};
 use crate::driver::OpenError;
 pub use crate::driver::context::Context;
 pub use crate::driver::mailbox::{Address, Waiter};
-pub use crate::driver::meta::snapshots::{Base, Bases};
+pub use crate::driver::meta::snapshots::{BaseRelation, Bases};
 pub use crate::driver::volumes::{DiskId, disk_id};
-pub use crate::fencing::api::{DeviceState, Plug};
+pub use crate::fencing::api::{DeviceState, PlugPolicy};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 /// A protocol handler run by the driver: either one guest connection with at most one open volume, or a listener that
@@ -64,7 +64,7 @@ pub trait Frontend: Send + 'static {
 
     /// Notifies the frontend that busy polling ends. After one last [`poll`](Self::poll), only a file event can wake
     /// it.
-    fn rest(&mut self) {}
+    fn stop_polling(&mut self) {}
 }
 
 /// Matches a result to its request. Chosen by the frontend.
@@ -98,12 +98,12 @@ pub enum Event {
     /// A message sent with [`Address::send`].
     Message(Box<dyn Any + Send>),
     /// The driver closes the frontend after this event, regardless of the `Flow` that it returns.
-    Close(Cause),
+    Close(CloseCause),
 }
 
 /// The reason why the driver closes a frontend.
 #[derive(Debug)]
-pub enum Cause {
+pub enum CloseCause {
     /// The client is shutting down, and the drain period is over. Pending requests get no response, so that the guest
     /// retries them.
     Shutdown,
@@ -149,7 +149,7 @@ pub struct BlockDevice {
     /// Identifies one run of a VM across all its live migrations.
     pub family: Option<String>,
     /// The policy by which the device obtains the disk.
-    pub plug: Plug,
+    pub plug: PlugPolicy,
     /// The platform's name for this host. Shown in the error when another device is refused the disk.
     pub node: Option<String>,
 }
@@ -160,9 +160,9 @@ pub enum Departure {
     /// The connection was lost, and the guest may reconnect.
     Lost,
     /// The connection continues in another process of the export (rule D9).
-    Carried,
+    Transferred,
     /// The guest has deliberately given up the disk (rule D2).
-    Goodbye,
+    Clean,
     /// The guest has stopped all its vhost-user rings (rule D6).
     Stopped {
         /// The position at which the guest's rings stopped.

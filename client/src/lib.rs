@@ -20,6 +20,8 @@
 //! (ensures that only one guest uses a disk), all without I/O; then [`frontend`], [`driver`] (the thread that performs
 //! the I/O) and [`repair_worker`]. `DESIGN.md` lists the invariants.
 
+#![warn(missing_docs)]
+
 pub mod accounts;
 pub mod core;
 pub mod driver;

@@ -20,13 +20,14 @@ pub fn choose() -> Result<(), String> {
     if !BUILT_IN {
         return Ok(());
     }
-    let refused = |words: &str| format!("this build has planted bugs (feature `canary`) and serves nothing: {words}");
+    let refused =
+        |message: &str| format!("this build has planted bugs (feature `canary`) and serves nothing: {message}");
     let name = std::env::var(VARIABLE).map_err(|_| {
         refused(&format!(
             "build it anew with `cargo build`. Only tests name a bug, in {VARIABLE}"
         ))
     })?;
-    let planted = Planted::named(&name).map_err(|words| refused(&words))?;
+    let planted = Planted::named(&name).map_err(|message| refused(&message))?;
     CHOSEN.get_or_init(|| planted);
     Ok(())
 }

@@ -2,13 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod api;
-pub mod backup;
+mod backups;
 pub mod config;
 pub mod heal;
 pub mod limits;
 mod load;
 pub mod log;
-mod offsite;
+pub mod metadata_backup;
 pub mod raft;
 pub mod retention;
 mod server;

@@ -145,7 +145,7 @@ pub const SCHEDULED_JOBS_MAX: usize = 256;
 /// Maximum number of open backup jobs requested by one tenant, and separately of open scheduled jobs for one store.
 pub const JOBS_PER_SHARE_MAX: usize = 512;
 /// Maximum number of open backup jobs that were requested manually rather than by a schedule.
-pub const ASKED_JOBS_MAX: usize = 4096;
+pub const MANUAL_JOBS_MAX: usize = 4096;
 /// Number of finished backup jobs that the state keeps.
 pub const ENDED_JOBS_KEPT: usize = 1024;
 /// Maximum number of backup jobs in one page of a list response.
@@ -161,9 +161,9 @@ pub const MOVER_ATTENTIVE_MS: u64 = 2000;
 /// Time that a new leader waits for movers to report before it concludes that a backup store has none.
 pub const MOVERS_KNOWN_MS: u64 = 5000;
 /// Maximum time for which a mover's long-polling `Attend` call waits for new work.
-pub const ATTEND_WAIT_MS: u64 = 1000;
+pub const MOVER_WAIT_MS: u64 = 1000;
 /// Interval at which a waiting `Attend` call checks for new work for its mover.
-pub const ATTEND_POLL_MS: u64 = 100;
+pub const MOVER_POLL_MS: u64 = 100;
 /// Maximum number of pending queries that list a backup store: in total, and per principal.
 pub const QUERIES_MAX: (usize, usize) = (64, 8);
 /// Interval at which a request that lists backups polls for the mover's response.
@@ -179,7 +179,7 @@ pub const STORE_SWEEP_MS: (u64, u64) = (86_400_000, 3_600_000);
 /// Maximum number of volumes that export the metric `cairn_backup_age_seconds`.
 pub const BACKUP_GAUGES_MAX: usize = 10_000;
 const _: () = assert!(SCHEDULED_JOBS_MAX + 2 * SCHEDULED_AT_ONCE_MAX < JOBS_PER_SHARE_MAX);
-const _: () = assert!(ATTEND_WAIT_MS < MOVER_ATTENTIVE_MS && MOVER_ATTENTIVE_MS < MOVER_LEASE_MS);
+const _: () = assert!(MOVER_WAIT_MS < MOVER_ATTENTIVE_MS && MOVER_ATTENTIVE_MS < MOVER_LEASE_MS);
 
 /// Maximum difference at which the wall clocks of two metadata servers count as agreeing.
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
@@ -253,7 +253,7 @@ pub const ELECTION_SPREAD: u64 = 16;
 /// Number of ticks after which an unacknowledged Raft snapshot is sent again.
 pub const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// Timeout for a linearizable read or a proposal, in Raft ticks.
-pub const ANSWER_TICKS: u64 = 30;
+pub const REQUEST_TIMEOUT_TICKS: u64 = 30;
 /// Maximum number of missed Raft ticks that are replayed after the process has stalled.
 pub const CATCH_UP_TICKS: u64 = 3;
 
@@ -313,7 +313,7 @@ pub const EXPORT_PAGE_MAX: usize = 32;
 pub const COLLECTIONS_MAX: usize = 64;
 /// Timeout for a metadata server to respond at its advertised address, which is checked before it is added to the
 /// cluster.
-pub const MEMBER_ANSWER_MS: u64 = 1000;
+pub const MEMBER_RESPONSE_MS: u64 = 1000;
 /// Interval at which a metadata server that knows no leader probes the configured addresses for the other members, in
 /// milliseconds.
 pub const SEARCH_INTERVAL_MS: u64 = 5000;
@@ -649,11 +649,11 @@ pub const CLONES_NAMED_MAX: usize = 10;
 /// Time for which the volume state that a rollback has replaced is kept as a snapshot.
 pub const UNDONE_KEPT_MS: u64 = 86_400_000;
 /// Maximum number of snapshot and rollback requests in progress on the leader: in total, and per caller.
-pub const WISHES_MAX: (usize, usize) = (1024, 128);
+pub const JOB_REQUESTS_MAX: (usize, usize) = (1024, 128);
 /// Maximum time for which one RPC waits for a snapshot or rollback to complete before the caller must retry.
-pub const WISH_WAIT_MS: u64 = 3000;
+pub const JOB_REQUEST_WAIT_MS: u64 = 3000;
 /// Time for which the leader keeps working on a snapshot or rollback request after the caller last polled it.
-pub const WISH_KEPT_MS: u64 = 10_000;
+pub const JOB_REQUEST_TTL_MS: u64 = 10_000;
 /// Maximum time for which holders pause writes in each successive attempt at a consistent multi-volume snapshot. Later
 /// attempts allow for slow hosts.
 pub const HOLD_BACK_MS: [u64; 4] = [20, 60, 200, 600];
@@ -695,11 +695,11 @@ pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
 /// hot-plugging.
 pub const OFFERED_VOLUMES_MAX: usize = 2000;
 /// Timeout for a host to freeze its guest's file systems for a snapshot, and again for thawing them.
-pub const FREEZE_ANSWER_MS: u64 = 15_000;
+pub const FREEZE_RESPONSE_MS: u64 = 15_000;
 /// Maximum number of open snapshots that the leader tracks per principal.
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
-const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
+const _: () = assert!(RELEASE_GRACE_MS < JOB_REQUEST_WAIT_MS && JOB_REQUEST_WAIT_MS < REQUEST_TIMEOUT_MS);
 const _: () = assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < MESSAGE_BYTES_MAX / 2);
 const _: () = assert!(cairn_api::limits::DIAGNOSTICS_BYTES_MAX + 2 * TEXT_BYTES_MAX < REQUEST_BYTES_MAX);
 const _: () = assert!(2 * RPCS_PER_CONNECTION_MAX as usize * REQUEST_BYTES_MAX < KEY_BYTES_MAX);
@@ -713,7 +713,7 @@ const _: () = assert!(16 * VOLUMES_MAX < PART_BYTES_MAX);
 const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);
-const _: () = assert!(NODE_HEARTBEAT_MS as u64 + RELAY_ANSWER_MS + RELAY_FALLBACK_MS < NODE_SILENCE_MS);
+const _: () = assert!(NODE_HEARTBEAT_MS as u64 + RELAY_TIMEOUT_MS + RELAY_FALLBACK_MS < NODE_SILENCE_MS);
 const _: () = assert!(PIECE_BYTES_MAX < MEMBER_BYTES_MAX);
 const _: () = assert!(REBUILDS_MAX.1 <= REBUILDS_MAX.0 && URGENT_TASKS_PER_NODE_MAX <= 4);
 const _: () = assert!(SPREADS_MAX <= DRAINS_MAX && DRAINS_MAX <= REBUILDS_MAX.0);

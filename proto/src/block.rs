@@ -80,7 +80,7 @@ impl BlockState {
 
 /// Condition under which a write or copy replaces a block (rules 13 and 21 of the replication protocol).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Apply {
+pub enum ApplyMode {
     /// Apply only if the incoming version is newer than the block's version in this layer.
     IfNewer,
     /// Resync copy: replaces any version from a generation older than the given one, even a higher version. Otherwise
@@ -88,19 +88,19 @@ pub enum Apply {
     Resync(Generation),
     /// For a frozen (immutable) snapshot, rule T3: only repairs a damaged block, or fills a never-written block from a
     /// clone's origin.
-    Mend,
+    Repair,
 }
 
-impl Apply {
+impl ApplyMode {
     /// Whether a write of version `incoming` replaces a block of version `held`.
     pub fn applies(self, held: Version, incoming: Version) -> bool {
         match self {
-            Apply::IfNewer => incoming > held,
-            Apply::Mend => held == Version::ZERO && incoming == Version::OF_ORIGIN,
+            ApplyMode::IfNewer => incoming > held,
+            ApplyMode::Repair => held == Version::ZERO && incoming == Version::OF_ORIGIN,
             // A block that a clone copied from its origin is correct, even if the source of a late copy lacked it.
-            Apply::Resync(_) if held == Version::OF_ORIGIN => incoming > held,
+            ApplyMode::Resync(_) if held == Version::OF_ORIGIN => incoming > held,
             // A version identifies one content, so a block that already has it is not rewritten.
-            Apply::Resync(generation) => incoming > held || (held.generation() < generation && incoming != held),
+            ApplyMode::Resync(generation) => incoming > held || (held.generation() < generation && incoming != held),
         }
     }
 
@@ -134,7 +134,7 @@ impl Cursor {
     };
 
     /// Returns the position just after `range` in `layer`.
-    pub fn behind(layer: Layer, range: &BlockRange) -> Cursor {
+    pub fn after(layer: Layer, range: &BlockRange) -> Cursor {
         let chunk = range.chunk();
         if range.end() < BLOCKS_PER_CHUNK {
             Cursor {
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_resync_replaces_what_an_older_attachment_left_even_if_its_version_is_higher() {
         let v = |g, s| Version::new(Generation::new(g).unwrap(), Seq::new(s).unwrap());
-        let resync = Apply::Resync(Generation::new(3).unwrap());
+        let resync = ApplyMode::Resync(Generation::new(3).unwrap());
         assert!(
             resync.applies(v(2, 9), v(1, 5)),
             "a write that was never acknowledged gives way"
@@ -229,8 +229,8 @@ mod tests {
             resync.applies(v(2, 9), Version::ZERO),
             "what was never written elsewhere gives way"
         );
-        assert!(!Apply::IfNewer.applies(v(2, 9), v(2, 9)));
-        assert!(!Apply::IfNewer.applies(v(2, 9), v(1, 10)));
+        assert!(!ApplyMode::IfNewer.applies(v(2, 9), v(2, 9)));
+        assert!(!ApplyMode::IfNewer.applies(v(2, 9), v(1, 10)));
     }
 
     #[test]
@@ -241,7 +241,7 @@ mod tests {
         };
         let good = Content::Zero;
         let lost = Content::Damaged;
-        for apply in [Apply::IfNewer, Apply::Resync(Generation::new(3).unwrap())] {
+        for apply in [ApplyMode::IfNewer, ApplyMode::Resync(Generation::new(3).unwrap())] {
             assert!(apply.copies(&state(lost, 2, 5), &state(good, 2, 5)));
             assert!(!apply.copies(&state(good, 2, 5), &state(good, 2, 5)));
             assert!(apply.copies(&state(good, 2, 4), &state(lost, 2, 5)));

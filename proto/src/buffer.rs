@@ -36,7 +36,7 @@ pub struct BlockBuf {
 impl BlockBuf {
     /// Returns a zero-filled buffer of `blocks` blocks.
     pub fn zeroed(blocks: usize) -> BlockBuf {
-        match kept(blocks) {
+        match take_pooled(blocks) {
             Some(mut buf) => {
                 buf.fill(0);
                 buf
@@ -46,8 +46,8 @@ impl BlockBuf {
     }
 
     /// Returns a buffer of `blocks` blocks with arbitrary content. The caller must overwrite all of it before reading.
-    pub fn to_be_filled(blocks: usize) -> BlockBuf {
-        let mut buf = BlockBuf::with_anything(blocks);
+    pub fn for_overwrite(blocks: usize) -> BlockBuf {
+        let mut buf = BlockBuf::for_overwrite_unpoisoned(blocks);
         if cfg!(debug_assertions) {
             buf.fill(STALE);
         }
@@ -56,7 +56,7 @@ impl BlockBuf {
 
     /// Returns a buffer with a copy of `content`, zero-padded to a whole number of blocks.
     pub fn copied_from(content: &[u8]) -> BlockBuf {
-        let mut buf = BlockBuf::with_anything(content.len().div_ceil(BLOCK_BYTES));
+        let mut buf = BlockBuf::for_overwrite_unpoisoned(content.len().div_ceil(BLOCK_BYTES));
         buf[..content.len()].copy_from_slice(content);
         buf[content.len()..].fill(0);
         buf
@@ -64,8 +64,8 @@ impl BlockBuf {
 
     /// Returns a buffer with arbitrary content and no debug poisoning, for callers in this module that overwrite it
     /// immediately.
-    fn with_anything(blocks: usize) -> BlockBuf {
-        kept(blocks).unwrap_or_else(|| BlockBuf::fresh(blocks))
+    fn for_overwrite_unpoisoned(blocks: usize) -> BlockBuf {
+        take_pooled(blocks).unwrap_or_else(|| BlockBuf::fresh(blocks))
     }
 
     fn fresh(blocks: usize) -> BlockBuf {
@@ -116,17 +116,17 @@ impl Drop for BlockBuf {
     fn drop(&mut self) {
         let pages = std::mem::take(&mut self.pages);
         // The pool is unavailable while the thread exits; the memory is then simply freed.
-        let _ = KEPT.try_with(|kept| kept.borrow_mut().keep(pages));
+        let _ = KEPT.try_with(|kept| kept.borrow_mut().put(pages));
     }
 }
 
 /// Concatenates `pieces`, each a whole number of blocks. A single piece is returned without copying.
-pub fn joined(pieces: impl AsRef<[Bytes]>) -> Bytes {
+pub fn concat(pieces: impl AsRef<[Bytes]>) -> Bytes {
     let pieces = pieces.as_ref();
     if let [one] = pieces {
         return one.clone();
     }
-    let mut buffer = BlockBuf::with_anything(pieces.iter().map(Bytes::len).sum::<usize>() / BLOCK_BYTES);
+    let mut buffer = BlockBuf::for_overwrite_unpoisoned(pieces.iter().map(Bytes::len).sum::<usize>() / BLOCK_BYTES);
     let mut offset = 0;
     for piece in pieces {
         buffer[offset..offset + piece.len()].copy_from_slice(piece);
@@ -146,31 +146,31 @@ fn size_of_class(blocks: usize) -> usize {
 
 /// Per-thread pool of unused buffers, keyed by size class.
 #[derive(Default)]
-struct Kept {
+struct BufferPool {
     by_size: std::collections::BTreeMap<usize, Vec<Vec<Page>>>,
     blocks: usize,
 }
 
 thread_local! {
-    static KEPT: RefCell<Kept> = RefCell::default();
+    static KEPT: RefCell<BufferPool> = RefCell::default();
 }
 
 /// Takes a buffer for `blocks` blocks from this thread's pool, without clearing it. `None` if the pool has none of that
 /// size.
-fn kept(blocks: usize) -> Option<BlockBuf> {
+fn take_pooled(blocks: usize) -> Option<BlockBuf> {
     let pages = KEPT.try_with(|kept| kept.borrow_mut().take(size_of_class(blocks)));
     let pages = pages.ok().flatten()?;
     Some(BlockBuf { pages, blocks })
 }
 
-impl Kept {
+impl BufferPool {
     fn take(&mut self, size: usize) -> Option<Vec<Page>> {
         let pages = self.by_size.get_mut(&size)?.pop()?;
         self.blocks -= pages.len();
         Some(pages)
     }
 
-    fn keep(&mut self, pages: Vec<Page>) {
+    fn put(&mut self, pages: Vec<Page>) {
         let size = pages.len();
         if size == 0 || size > KEPT_BUFFER_BLOCKS_MAX || size != size_of_class(size) {
             return;

@@ -65,7 +65,7 @@ impl DeviceCard {
 
     /// Appends the card's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.encode_claims(out);
+        self.encode_unsigned(out);
         out.put_bytes(&self.signature.0);
     }
 
@@ -89,11 +89,11 @@ impl DeviceCard {
 
     fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
         let mut bytes = [&b"cairn-device-1"[..], &cluster.0].concat();
-        self.encode_claims(&mut bytes);
+        self.encode_unsigned(&mut bytes);
         bytes
     }
 
-    fn encode_claims(&self, out: &mut Vec<u8>) {
+    fn encode_unsigned(&self, out: &mut Vec<u8>) {
         out.put_bytes(&self.device.uuid.0);
         out.put_u64(self.device.incarnation.0);
         out.put_u32(self.keys.len() as u32);

@@ -62,7 +62,7 @@ pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> C
 
 /// Hashes `numbers` to a nonzero value. The wrapping sum of such hashes serves as the digest of a set. Not
 /// cryptographically secure.
-pub fn mark(numbers: impl IntoIterator<Item = u64>) -> u64 {
+pub fn element_hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
     let round = |hash: u64, _| (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let step = |hash: u64, number| (0..3).fold(hash.wrapping_add(number), round);
     numbers.into_iter().fold(1, step).max(1)

@@ -62,18 +62,18 @@ impl Hasher for NumberHasher {
 /// Small work queue without duplicates that pops the smallest item first. It retains its capacity, so inserting and
 /// popping an item after every event does not allocate.
 #[derive(Clone, Debug)]
-pub struct Todo<T> {
+pub struct WorkQueue<T> {
     /// Sorted in descending order, so that the smallest item is popped from the end.
     items: Vec<T>,
 }
 
-impl<T> Default for Todo<T> {
-    fn default() -> Todo<T> {
-        Todo { items: Vec::new() }
+impl<T> Default for WorkQueue<T> {
+    fn default() -> WorkQueue<T> {
+        WorkQueue { items: Vec::new() }
     }
 }
 
-impl<T: Ord> Todo<T> {
+impl<T: Ord> WorkQueue<T> {
     /// Inserts `item` unless it is already present.
     pub fn insert(&mut self, item: T) {
         if let Err(place) = self.items.binary_search_by(|other| item.cmp(other)) {
@@ -90,19 +90,19 @@ impl<T: Ord> Todo<T> {
 /// Map with increasing `u64` keys, optimized for entries that are removed in roughly insertion order. Implemented as a
 /// queue that supports lookup and removal of any entry.
 #[derive(Clone, Debug)]
-pub struct Numbered<T> {
+pub struct SeqMap<T> {
     entries: VecDeque<(u64, T)>,
 }
 
-impl<T> Default for Numbered<T> {
-    fn default() -> Numbered<T> {
-        Numbered {
+impl<T> Default for SeqMap<T> {
+    fn default() -> SeqMap<T> {
+        SeqMap {
             entries: VecDeque::new(),
         }
     }
 }
 
-impl<T> Numbered<T> {
+impl<T> SeqMap<T> {
     /// Appends a value. Panics unless `number` is greater than every existing key.
     pub fn insert(&mut self, number: u64, value: T) {
         let last = self.entries.back().map(|(last, _)| *last);
@@ -111,25 +111,25 @@ impl<T> Numbered<T> {
     }
 
     /// Inserts a value whose `number` may be less than existing keys. Panics if the key already exists.
-    pub fn insert_between(&mut self, number: u64, value: T) {
-        assert!(self.place(&number).is_none(), "{number} is there already");
+    pub fn insert_sorted(&mut self, number: u64, value: T) {
+        assert!(self.position(&number).is_none(), "{number} is there already");
         let place = self.entries.partition_point(|(other, _)| *other < number);
         self.entries.insert(place, (number, value));
     }
 
     /// Returns the value with key `number`.
     pub fn get(&self, number: &u64) -> Option<&T> {
-        self.place(number).map(|place| &self.entries[place].1)
+        self.position(number).map(|place| &self.entries[place].1)
     }
 
     /// Returns the value with key `number`, mutably.
     pub fn get_mut(&mut self, number: &u64) -> Option<&mut T> {
-        self.place(number).map(|place| &mut self.entries[place].1)
+        self.position(number).map(|place| &mut self.entries[place].1)
     }
 
     /// Removes and returns the value with key `number`.
     pub fn remove(&mut self, number: &u64) -> Option<T> {
-        let place = self.place(number)?;
+        let place = self.position(number)?;
         self.entries.remove(place).map(|(_, value)| value)
     }
 
@@ -171,7 +171,7 @@ impl<T> Numbered<T> {
         self.entries.into_iter().map(|(_, value)| value)
     }
 
-    fn place(&self, number: &u64) -> Option<usize> {
+    fn position(&self, number: &u64) -> Option<usize> {
         // The index is at most the distance from the first key, and equal to it if there are no gaps, which is the
         // common case.
         let most = usize::try_from(number.checked_sub(self.entries.front()?.0)?).ok()?;
@@ -182,7 +182,7 @@ impl<T> Numbered<T> {
     }
 }
 
-impl<T> std::ops::Index<&u64> for Numbered<T> {
+impl<T> std::ops::Index<&u64> for SeqMap<T> {
     type Output = T;
 
     fn index(&self, number: &u64) -> &T {
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn each_thing_to_do_comes_once_and_in_order() {
-        let mut todo = Todo::default();
+        let mut todo = WorkQueue::default();
         [5, 1, 3, 5, 1].into_iter().for_each(|item| todo.insert(item));
         let order: Vec<i32> = std::iter::from_fn(|| todo.pop_first()).collect();
         assert_eq!(order, [1, 3, 5]);
@@ -229,7 +229,7 @@ mod tests {
     proptest! {
         #[test]
         fn numbered_values_are_a_map(steps in prop::collection::vec((any::<bool>(), 1u64..4), 1..60)) {
-            let mut numbered = Numbered::default();
+            let mut numbered = SeqMap::default();
             let mut model = BTreeMap::new();
             let mut last = 0;
             for (add, step) in steps {

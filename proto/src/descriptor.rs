@@ -50,7 +50,7 @@ impl Descriptor {
     }
 
     /// Returns the ordering key for descriptors of the same volume: a higher value is newer.
-    pub fn age(&self) -> (ClusterIncarnation, Revision) {
+    pub fn order_key(&self) -> (ClusterIncarnation, Revision) {
         (self.incarnation, self.revision)
     }
 
@@ -71,7 +71,7 @@ impl Descriptor {
 
     /// Appends the descriptor's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.encode_claims(out);
+        self.encode_unsigned(out);
         out.put_bytes(&self.signature.0);
     }
 
@@ -99,11 +99,11 @@ impl Descriptor {
 
     fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
         let mut bytes = [&b"cairn-descriptor-1"[..], &cluster.0].concat();
-        self.encode_claims(&mut bytes);
+        self.encode_unsigned(&mut bytes);
         bytes
     }
 
-    fn encode_claims(&self, out: &mut Vec<u8>) {
+    fn encode_unsigned(&self, out: &mut Vec<u8>) {
         out.put_u64(self.volume.0);
         out.put_u64(self.incarnation.0);
         out.put_u32(self.revision.0);

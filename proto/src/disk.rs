@@ -61,7 +61,7 @@ pub const WRITE_BUFFERS_MAX: usize = 512;
 
 /// Completion of a [`DiskOp`].
 #[derive(Clone, Debug)]
-pub struct DiskDone {
+pub struct DiskCompletion {
     /// Token of the completed operation.
     pub token: DiskToken,
     /// On success, the data of a read (block-aligned, of the requested length); empty for a write or flush.

@@ -15,7 +15,7 @@ pub struct Claim {
     /// The guest on whose behalf the claim is made.
     pub guest: Guest,
     /// The access that the guest requests.
-    pub want: Want,
+    pub kind: ClaimKind,
     /// The volume's turn (count of grants to guests) as last seen by the export. If it is stale, only a claim that
     /// gives up the disk takes effect, so a delayed claim can't take the disk.
     pub turn: GuestTurn,
@@ -24,7 +24,7 @@ pub struct Claim {
     pub holds: bool,
     /// Number of the claim since which this export process has observed all of the guest's reads (D5).
     pub known_since: ClaimNumber,
-    /// Position at which the guest's vhost-user rings started, if not zero. For `Goodbye` and `Handover`: the position
+    /// Position at which the guest's vhost-user rings started, if not zero. For `Disconnect` and `Handover`: the position
     /// at which they stopped (D6).
     pub rings: Option<RingPosition>,
     /// If set, the guest will retry, so meta does not yet reject it for lack of a migration handover.
@@ -43,27 +43,27 @@ pub struct Guest {
     pub family: Option<Family>,
     /// Human-readable description of the guest; at most
     /// [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX) bytes.
-    pub words: String,
+    pub description: String,
 }
 
 /// The kind of access that a claim requests. The numeric values are sent on the wire and stored, so they must not
 /// change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Want {
+pub enum ClaimKind {
     /// Take the disk, even from another guest.
     Take = 1,
     /// Read alongside another guest of the same export. If there is none, take the disk.
     Read = 2,
     /// Read alongside the guest that this export process serves.
-    Beside = 3,
+    ReadAlongside = 3,
     /// Take the disk only if it is not in use.
-    Unused = 4,
+    TakeIfUnused = 4,
     /// Change nothing. A response proves that meta can commit.
-    Look = 5,
+    Query = 5,
     /// The guest has disconnected cleanly from this export process.
-    Goodbye = 6,
+    Disconnect = 6,
     /// The guest's process has exited.
-    Ended = 7,
+    Exited = 7,
     /// The guest has stopped for a live migration. Meta keeps its name, because the migration may fail (D6).
     Handover = 8,
     /// Claim for a new block device. Never takes the disk from a live guest (D7); if that guest is the same migrating
@@ -83,7 +83,7 @@ pub enum Verdict {
     /// The guest now owns the disk.
     Granted,
     /// The guest may read alongside another guest.
-    Beside,
+    ReadAlongside,
     /// The block device may read through probes, which leave the holder in place, and take the disk later (D8).
     Following,
     /// Another guest keeps the disk (D7). The message identifies that guest.
@@ -91,7 +91,7 @@ pub enum Verdict {
     /// The guest has lost the disk. The message says who took it, and when.
     Lost(String),
     /// Nothing was granted: the claim requested no access, or was based on stale state.
-    Nothing,
+    NotGranted,
 }
 
 /// Meta's response to a claim, with the volume's resulting state.
@@ -108,31 +108,31 @@ pub struct Ruling {
     pub is_vacant: bool,
 }
 
-impl Want {
+impl ClaimKind {
     /// All variants.
-    pub const ALL: [Want; 11] = [
-        Want::Take,
-        Want::Read,
-        Want::Beside,
-        Want::Unused,
-        Want::Look,
-        Want::Goodbye,
-        Want::Ended,
-        Want::Handover,
-        Want::Plug,
-        Want::Resume,
-        Want::Follow,
+    pub const ALL: [ClaimKind; 11] = [
+        ClaimKind::Take,
+        ClaimKind::Read,
+        ClaimKind::ReadAlongside,
+        ClaimKind::TakeIfUnused,
+        ClaimKind::Query,
+        ClaimKind::Disconnect,
+        ClaimKind::Exited,
+        ClaimKind::Handover,
+        ClaimKind::Plug,
+        ClaimKind::Resume,
+        ClaimKind::Follow,
     ];
 
     /// Returns the variant with this wire value, or `None` if this version does not know it.
-    pub fn from_number(number: u32) -> Option<Want> {
-        Want::ALL.into_iter().find(|want| *want as u32 == number)
+    pub fn from_number(number: u32) -> Option<ClaimKind> {
+        ClaimKind::ALL.into_iter().find(|want| *want as u32 == number)
     }
 
     /// Returns true if the guest is leaving the disk. Such a claim requests no access, and takes effect even if its
     /// turn is stale.
-    pub fn is_goodbye(self) -> bool {
-        matches!(self, Want::Goodbye | Want::Ended | Want::Handover)
+    pub fn is_leaving(self) -> bool {
+        matches!(self, ClaimKind::Disconnect | ClaimKind::Exited | ClaimKind::Handover)
     }
 }
 

@@ -82,7 +82,7 @@ impl IncarnationCard {
 
     /// Appends the card's wire encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.encode_claims(out);
+        self.encode_unsigned(out);
         out.put_bytes(&self.signature.0);
     }
 
@@ -114,11 +114,11 @@ impl IncarnationCard {
 
     fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
         let mut bytes = [&b"cairn-incarnation-1"[..], &cluster.0].concat();
-        self.encode_claims(&mut bytes);
+        self.encode_unsigned(&mut bytes);
         bytes
     }
 
-    fn encode_claims(&self, out: &mut Vec<u8>) {
+    fn encode_unsigned(&self, out: &mut Vec<u8>) {
         out.put_u64(self.incarnation.0);
         out.put_u32(self.addresses.len() as u32);
         for address in &self.addresses {

@@ -56,7 +56,7 @@ pub struct SecretKey {
 impl SecretKey {
     /// Derives a key from `seed`, which must be random except in tests.
     pub fn from_seed(seed: &[u8; 32]) -> SecretKey {
-        let public = pair(seed).public_key().as_ref().try_into();
+        let public = key_pair(seed).public_key().as_ref().try_into();
         SecretKey {
             seed: Zeroizing::new(*seed),
             public: PublicKey(public.expect("an Ed25519 key has 32 bytes")),
@@ -75,7 +75,7 @@ impl SecretKey {
 
     /// Signs a message. The same key and message always give the same signature.
     pub fn sign(&self, message: &[u8]) -> Signature {
-        let signature = pair(&self.seed).sign(message);
+        let signature = key_pair(&self.seed).sign(message);
         Signature(signature.as_ref().try_into().expect("a signature has 64 bytes"))
     }
 }
@@ -92,7 +92,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     hash.as_ref().try_into().expect("SHA-256 gives 32 bytes")
 }
 
-fn pair(seed: &[u8; 32]) -> Ed25519KeyPair {
+fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed")
 }
 

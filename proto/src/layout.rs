@@ -123,14 +123,14 @@ impl Layout {
     fn range_of_chunk(self, chunk: u32) -> Range {
         match chunk / self.group_chunks {
             place if place < self.even_groups() => self.even_range(place),
-            place => self.doubling((place / self.even_groups()).ilog2()),
+            place => self.doubling_range((place / self.even_groups()).ilog2()),
         }
     }
 
     fn range_of_group(self, group: u32) -> Range {
         match group.checked_sub(self.even_groups()) {
             None => self.even_range(group),
-            Some(beyond) => self.doubling(beyond / self.doubling(0).groups),
+            Some(beyond) => self.doubling_range(beyond / self.doubling_range(0).groups),
         }
     }
 
@@ -145,7 +145,7 @@ impl Layout {
         }
     }
 
-    fn doubling(self, number: u32) -> Range {
+    fn doubling_range(self, number: u32) -> Range {
         let even = self.even_groups();
         let even_chunks = even * self.group_chunks;
         let doublings = ((CHUNKS_MAX - 1) / even_chunks).max(1).ilog2() + 1;

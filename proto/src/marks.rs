@@ -15,7 +15,7 @@ pub type Digest = [u8; 32];
 
 /// The range of block versions that a replica's digest covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Walk {
+pub struct DigestRange {
     /// Lower bound of the versions, exclusive.
     pub above: Version,
     /// Upper bound of the versions, inclusive: the cut of a committed view.
@@ -28,7 +28,7 @@ pub struct Mark {
     /// Group whose replica is queried.
     pub group: GroupId,
     /// Version range for which a digest is requested, if any.
-    pub walk: Option<Walk>,
+    pub range: Option<DigestRange>,
     /// In a response: the highest cut of any view that is frozen (complete and immutable) on the replica.
     pub frozen: Version,
     /// In a response: the replica's digest, once computed. In a query: the digest of a member that has the view frozen;
@@ -40,17 +40,17 @@ pub struct Mark {
 /// which blocks are damaged.
 #[derive(Clone)]
 pub struct ListDigest {
-    walk: Walk,
+    range: DigestRange,
     hash: digest::Context,
     /// The most recent run, not yet hashed because the next run may extend it.
     last: Option<Run>,
 }
 
 impl ListDigest {
-    /// Starts an empty digest over the version range `walk`.
-    pub fn new(walk: Walk) -> ListDigest {
+    /// Starts an empty digest over the version range `range`.
+    pub fn new(walk: DigestRange) -> ListDigest {
         ListDigest {
-            walk,
+            range: walk,
             hash: digest::Context::new(&digest::SHA256),
             last: None,
         }
@@ -61,7 +61,7 @@ impl ListDigest {
     pub fn add(&mut self, mut run: Run) {
         let version = run.state.version;
         let is_hole = run.state.content.is_hole();
-        if version <= self.walk.above || version > self.walk.cut || (is_hole && version == Version::OF_ORIGIN) {
+        if version <= self.range.above || version > self.range.cut || (is_hole && version == Version::OF_ORIGIN) {
             return;
         }
         if !is_hole {
@@ -105,7 +105,7 @@ mod tests {
     use crate::ids::{ChunkIndex, Layer};
 
     fn of(runs: &[(u32, u32, Content, u64)]) -> Digest {
-        let mut list = ListDigest::new(Walk {
+        let mut list = ListDigest::new(DigestRange {
             above: Version::from_bits(2),
             cut: Version::from_bits(9),
         });
@@ -123,11 +123,11 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_tells_missing_blocks_and_holes_but_not_damage() {
+    fn digest_detects_missing_blocks_and_holes_but_not_damage() {
         let data = Content::Data(Checksum(1));
-        let whole = of(&[(1, 4, data, 5)]);
+        let complete = of(&[(1, 4, data, 5)]);
         assert_eq!(
-            whole,
+            complete,
             of(&[
                 (0, 1, data, 2),
                 (1, 1, Content::Damaged, 5),
@@ -136,7 +136,7 @@ mod tests {
             ])
         );
         for other in [(1, 3, data, 5), (1, 4, Content::Zero, 5), (1, 4, data, 6)] {
-            assert_ne!(whole, of(&[other]));
+            assert_ne!(complete, of(&[other]));
         }
     }
 }

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_or_cut_page_revokes_nobody() {
+    fn changed_or_truncated_page_revokes_nothing() {
         let root = SecretKey::from_seed(&[1; 32]);
         let cluster = ClusterId([2; 16]);
         let keys = [3, 4].map(|byte| Fingerprint([byte; 32]));

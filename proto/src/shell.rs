@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_words_with_special_characters_are_quoted() {
+    fn only_arguments_with_special_characters_are_quoted() {
         assert_eq!(quote_path("/tmp/c/cairn.toml"), "/tmp/c/cairn.toml");
         assert_eq!(quote_path("/my disks/$HOME"), "'/my disks/$HOME'");
         assert_eq!(quote("it's"), r"'it'\''s'");

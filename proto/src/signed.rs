@@ -139,7 +139,7 @@ impl TableProof {
     /// Returns true if a root key of this cluster signed `table` for `holder`. The holder may have added one
     /// uncommitted snapshot attempt to it.
     pub fn allows(&self, roots: &Roots, cluster: ClusterId, holder: Holder, table: &ViewTable) -> bool {
-        let committed = table.give_up();
+        let committed = table.abort_attempt();
         let is_own = table.uncommitted().is_none_or(|closed| {
             table.head() <= self.last_number
                 && closed.cut.generation() == holder.generation

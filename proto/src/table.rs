@@ -5,11 +5,11 @@ use std::ops::{Index, IndexMut};
 
 /// A typed index into a [`Table`].
 pub trait Key: Copy {
-    /// Creates the key for index `place`. Panics if the index is out of range for this key type.
-    fn at(place: usize) -> Self;
+    /// Creates the key for index `index`. Panics if the index is out of range for this key type.
+    fn from_index(place: usize) -> Self;
 
     /// Returns the index that this key stands for.
-    fn place(self) -> usize;
+    fn index(self) -> usize;
 }
 
 /// An append-only list of values in insertion order, indexed by keys of type `K`.
@@ -32,7 +32,7 @@ impl<K: Key, T> Table<K, T> {
     /// Appends an entry and returns its key.
     pub fn push(&mut self, entry: T) -> K {
         self.entries.push(entry);
-        K::at(self.entries.len() - 1)
+        K::from_index(self.entries.len() - 1)
     }
 
     pub fn len(&self) -> usize {
@@ -45,7 +45,7 @@ impl<K: Key, T> Table<K, T> {
 
     /// Iterates over all keys without borrowing the table, so entries can be modified meanwhile.
     pub fn keys(&self) -> impl Iterator<Item = K> + use<K, T> {
-        (0..self.entries.len()).map(K::at)
+        (0..self.entries.len()).map(K::from_index)
     }
 
     /// Iterates over the entries in insertion order.
@@ -68,12 +68,12 @@ impl<K: Key, T> Index<K> for Table<K, T> {
     type Output = T;
 
     fn index(&self, key: K) -> &T {
-        &self.entries[key.place()]
+        &self.entries[key.index()]
     }
 }
 
 impl<K: Key, T> IndexMut<K> for Table<K, T> {
     fn index_mut(&mut self, key: K) -> &mut T {
-        &mut self.entries[key.place()]
+        &mut self.entries[key.index()]
     }
 }

@@ -22,7 +22,7 @@ pub struct VolumeViews {
     /// Offset beyond which no view has data. After a rollback it may exceed the size of the volume.
     pub extent_bytes: u64,
     /// True if the devices lack view state that only a holder can send them. Snapshot readers may be waiting for it.
-    pub is_untold: bool,
+    pub needs_distribution: bool,
     /// The last generation in which blocks changed without getting a newer version: through flattening, the closing of
     /// dead spans, or a metadata recovery. A watermark up to this generation can't be trusted for a device that was
     /// offline then (rule 72).
@@ -73,7 +73,7 @@ pub enum Step {
         hold: Option<Duration>,
     },
     /// Release the held-back acknowledgements, because all holders have closed their heads.
-    GoOn,
+    Resume,
     /// For a repair worker: release the volume as soon as its in-sync replicas are equal. A rollback is waiting for
     /// that.
     Settle,
@@ -81,7 +81,7 @@ pub enum Step {
 
 /// A holder's reply to a `Task` from meta's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct TaskAnswer {
+pub struct TaskResponse {
     pub volume: VolumeId,
     /// Generation of the replying holder.
     pub generation: Generation,
@@ -99,7 +99,7 @@ pub enum Reply {
     /// The holder has closed the head, and is holding back write acknowledgements.
     Closed,
     /// Every write below the cut has finished, so meta may commit the snapshot (rule V9). Any held-back
-    /// acknowledgements were released only after [`Step::GoOn`].
+    /// acknowledgements were released only after [`Step::Resume`].
     Ready {
         /// The snapshot's cut: the highest version that it contains.
         cut: Version,
@@ -107,9 +107,9 @@ pub enum Reply {
         size_bytes: u64,
     },
     /// The holder released its held-back acknowledgements before the leader allowed it, and has aborted the attempt.
-    LetGo,
+    HoldExpired,
     /// The holder has aborted the attempt.
-    GivenUp {
+    Aborted {
         /// The group that was not ready in time. If `None`, the leader starts another attempt.
         group: Option<GroupIndex>,
     },

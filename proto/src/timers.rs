@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_earlier_time_replaces_one_if_that_is_asked_for() {
+    fn set_if_earlier_replaces_only_with_an_earlier_time() {
         let mut timers = Timers::default();
         timers.set_if_earlier('a', at(5));
         timers.set_if_earlier('a', at(6));

@@ -26,7 +26,7 @@ impl BlockRange {
     }
 
     /// Returns the range that covers an entire chunk.
-    pub fn whole(chunk: ChunkIndex) -> BlockRange {
+    pub fn full_chunk(chunk: ChunkIndex) -> BlockRange {
         BlockRange {
             chunk,
             start: 0,
@@ -137,7 +137,7 @@ mod tests {
         assert!(BlockRange::new(chunk, u32::MAX, 2).is_none());
         assert_eq!(
             BlockRange::new(chunk, 0, BLOCKS_PER_CHUNK),
-            Some(BlockRange::whole(chunk))
+            Some(BlockRange::full_chunk(chunk))
         );
         let range = BlockRange::new(chunk, 5, 2).unwrap();
         assert_eq!(range.volume_block(1), 3 * 16384 + 6);

@@ -88,7 +88,7 @@ pub struct NodeLimits {
     pub retry_interval: Duration,
     /// Limits of each device's `DeviceHost`.
     pub host: HostLimits,
-    /// Limits of each device's store. The memory limits are derived from [`NodeConfig::memory`]. `takes_room` and
+    /// Limits of each device's store. The memory limits are derived from [`NodeConfig::memory`]. `preallocates` and
     /// `zero_ahead` are set for files and cleared for block devices.
     pub store: StoreLimits,
     /// Limits of each device's I/O driver.
@@ -114,7 +114,7 @@ impl NodeConfig {
     /// redistributes memory by load.
     pub(crate) fn store_limits(&self, is_block_device: bool) -> StoreLimits {
         let mut limits = StoreLimits {
-            takes_room: !is_block_device,
+            preallocates: !is_block_device,
             zero_ahead: !is_block_device,
             ..self.limits.store.clone()
         };

@@ -19,10 +19,10 @@ const SECTOR_BYTES: u64 = 512;
 const VPD_HEADER_BYTES: usize = 4;
 
 /// A result that a background thread fills in when it finishes.
-type Later<T> = Arc<OnceLock<T>>;
+type BackgroundResult<T> = Arc<OnceLock<T>>;
 
-fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Later<T> {
-    let result = Later::default();
+fn run_in_background<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BackgroundResult<T> {
+    let result = BackgroundResult::default();
     let shared = result.clone();
     if let Err(error) = std::thread::Builder::new().spawn(move || shared.set(work()).is_ok()) {
         tracing::warn!(%error, "can't start a thread to look at a disk");
@@ -34,29 +34,29 @@ fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 struct Disk {
     hardware: internal::Hardware,
     /// The sysfs file that controls the locator LED of the disk's slot. It remains usable after the disk is gone.
-    light: Option<PathBuf>,
+    led_path: Option<PathBuf>,
 }
 
 /// The most recent request to switch a locator LED, and its result.
 #[derive(Debug)]
-struct Switch {
+struct LedRequest {
     on: bool,
-    outcome: Later<Result<(), String>>,
+    outcome: BackgroundResult<Result<(), String>>,
 }
 
 /// Hardware information and locator LED state for each device that this process has served.
 #[derive(Debug, Default)]
-pub(crate) struct Disks {
-    disks: BTreeMap<DeviceId, Later<Disk>>,
-    switches: BTreeMap<DeviceId, Switch>,
+pub(crate) struct DiskHardware {
+    disks: BTreeMap<DeviceId, BackgroundResult<Disk>>,
+    switches: BTreeMap<DeviceId, LedRequest>,
 }
 
-impl Disks {
+impl DiskHardware {
     /// Starts reading the hardware information of a device on a background thread.
     pub(crate) fn examine(&mut self, id: DeviceId, path: &Path, iops: u32) {
         if self.disks.get(&id).is_none_or(|disk| disk.get().is_some()) {
             let path = path.to_path_buf();
-            self.disks.insert(id, later(move || examine(&path, iops)));
+            self.disks.insert(id, run_in_background(move || examine(&path, iops)));
         }
     }
 
@@ -66,7 +66,7 @@ impl Disks {
     }
 
     /// Turns on the locator LEDs of the devices in `wanted`, and turns off all others that were turned on earlier.
-    pub(crate) fn light(&mut self, wanted: &[internal::DeviceId]) {
+    pub(crate) fn set_leds(&mut self, wanted: &[internal::DeviceId]) {
         let wanted: Vec<DeviceId> = wanted
             .iter()
             .take(DEVICES_MAX)
@@ -82,16 +82,16 @@ impl Disks {
                 .get(&id)
                 .is_none_or(|last| last.on != on && last.outcome.get().is_some())
             {
-                let file = self.disks.get(&id).and_then(|disk| disk.get()?.light.clone());
-                let outcome = later(move || switch(file, on));
-                self.switches.insert(id, Switch { on, outcome });
+                let file = self.disks.get(&id).and_then(|disk| disk.get()?.led_path.clone());
+                let outcome = run_in_background(move || set_led(file, on));
+                self.switches.insert(id, LedRequest { on, outcome });
             }
         }
     }
 
     /// Returns, for each locator LED that should be on, whether switching it on succeeded.
-    pub(crate) fn lights(&self) -> Vec<internal::SlotLight> {
-        let answer = |(id, last): (&DeviceId, &Switch)| {
+    pub(crate) fn led_results(&self) -> Vec<internal::SlotLight> {
+        let to_result = |(id, last): (&DeviceId, &LedRequest)| {
             let trouble = last
                 .outcome
                 .get()
@@ -104,11 +104,11 @@ impl Disks {
                 trouble,
             })
         };
-        self.switches.iter().filter_map(answer).take(DEVICES_MAX).collect()
+        self.switches.iter().filter_map(to_result).take(DEVICES_MAX).collect()
     }
 }
 
-fn switch(file: Option<PathBuf>, on: bool) -> Result<(), String> {
+fn set_led(file: Option<PathBuf>, on: bool) -> Result<(), String> {
     let file = file.ok_or("its node knows no light for it")?;
     fs::write(&file, if on { "1" } else { "0" })
         .map_err(|error| format!("{error}: its node can't write {}", file.display()))
@@ -135,11 +135,11 @@ fn examine(path: &Path, iops: u32) -> Disk {
 
 /// Reads the hardware information from the sysfs directory of a disk or partition.
 fn from_sys(block: &Path) -> Disk {
-    let whole = block.join(if block.join("partition").exists() { ".." } else { "." });
-    let whole = fs::canonicalize(&whole).unwrap_or(whole);
-    let read = |name: &str| text(&whole.join(name), 0);
+    let disk_dir = block.join(if block.join("partition").exists() { ".." } else { "." });
+    let disk_dir = fs::canonicalize(&disk_dir).unwrap_or(disk_dir);
+    let read = |name: &str| text(&disk_dir.join(name), 0);
     let medium = match read("queue/rotational").as_deref() {
-        _ if name_of(&whole).starts_with("nvme") => "nvme",
+        _ if name_of(&disk_dir).starts_with("nvme") => "nvme",
         Some("0") => "ssd",
         Some(_) => "hdd",
         None => "",
@@ -147,7 +147,7 @@ fn from_sys(block: &Path) -> Disk {
     // The serial number is in different places for NVMe, virtio, and SCSI or SATA, in that order.
     let serial = read("device/serial")
         .or_else(|| read("serial"))
-        .or_else(|| text(&whole.join("device/vpd_pg80"), VPD_HEADER_BYTES));
+        .or_else(|| text(&disk_dir.join("device/vpd_pg80"), VPD_HEADER_BYTES));
     let sectors = text(&block.join("size"), 0).and_then(|size| size.parse::<u64>().ok());
     Disk {
         hardware: internal::Hardware {
@@ -157,12 +157,12 @@ fn from_sys(block: &Path) -> Disk {
             size_bytes: sectors.unwrap_or(0).saturating_mul(SECTOR_BYTES),
             ..internal::Hardware::default()
         },
-        light: light_of(&whole.join("device")),
+        led_path: find_led(&disk_dir.join("device")),
     }
 }
 
 /// Finds the control file of a disk's locator LED, in a SCSI enclosure (SES) or a PCIe slot (NPEM).
-fn light_of(device: &Path) -> Option<PathBuf> {
+fn find_led(device: &Path) -> Option<PathBuf> {
     if let Some(slot) = entries(device).find(|entry| name_of(entry).starts_with("enclosure_device:")) {
         return fs::canonicalize(slot.join("locate")).ok();
     }
@@ -225,7 +225,7 @@ mod tests {
             ("sdb/sdb1", ses, "ST8000 ZA1B hdd 4096"),
             ("nvme0n1", npem, "PM9A3 S64F nvme 1024"),
         ] {
-            let mut disks = Disks::default();
+            let mut disks = DiskHardware::default();
             let id = DeviceId::default();
             disks
                 .disks
@@ -236,10 +236,10 @@ mod tests {
                 expected
             );
             for (wanted, content) in [(vec![id.into()], "1"), (vec![], "0")] {
-                disks.light(&wanted);
+                disks.set_leds(&wanted);
                 assert_eq!(disks.switches[&id].outcome.wait(), &Ok(()));
                 assert_eq!(fs::read_to_string(sys.path().join(light)).unwrap(), content);
-                assert_eq!(disks.lights().len(), wanted.len());
+                assert_eq!(disks.led_results().len(), wanted.len());
             }
         }
     }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NodeConfig;
 use crate::driver::WriteCache;
-use crate::hardware::Disks;
+use crate::hardware::DiskHardware;
 use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
@@ -32,7 +32,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum heartbeat interval that the metadata service may set.
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 /// Deadline for sending the shutdown notice to the metadata service.
-const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
+const SHUTDOWN_NOTICE_DEADLINE: Duration = Duration::from_secs(1);
 /// Maximum number of groups per page of an inventory report.
 const INVENTORY_PAGE: usize = 4096;
 /// Maximum number of volumes that the metadata service can assign to one node for repair.
@@ -57,11 +57,11 @@ pub(crate) struct Reporter {
     registered: Option<(u64, Vec<DeviceId>)>,
     /// Devices that the metadata service has found to have lost acknowledged commits. The next registration confirms
     /// the loss.
-    forgetful: Vec<DeviceId>,
+    lost_writes: Vec<DeviceId>,
     interval: Duration,
-    disks: Disks,
+    disks: DiskHardware,
     load: load::LoadReporter,
-    usage: BTreeMap<DeviceId, usage::Reported>,
+    usage: BTreeMap<DeviceId, usage::ReportedUsage>,
     heartbeats: Heartbeats,
     /// The most recently fetched tenant policy, with its digest.
     policy: (u64, crate::host::Policy),
@@ -69,11 +69,11 @@ pub(crate) struct Reporter {
     revoked: (internal::RevokedList, Vec<bytes::Bytes>),
     /// Queries about frozen views and replica digests from the last heartbeat response, to be answered in the next
     /// heartbeat.
-    asked_marks: Vec<internal::Mark>,
+    mark_queries: Vec<internal::Mark>,
     /// Publishes the volumes that the metadata service wants this node to repair.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call to the metadata service failed. Used to log an outage only once.
-    silent: bool,
+    is_meta_unresponsive: bool,
     /// Whether the last call was answered by the servers of a different cluster.
     is_wrong_cluster: bool,
     planted: Planted,
@@ -94,37 +94,42 @@ impl Reporter {
             // The fallback is not expected to be used: without randomness, the process would have failed earlier.
             run: random().unwrap_or([1; 16]),
             registered: None,
-            forgetful: Vec::new(),
+            lost_writes: Vec::new(),
             interval: INTERVAL,
-            disks: Disks::default(),
+            disks: DiskHardware::default(),
             load: load::LoadReporter::new(),
             usage: BTreeMap::new(),
             heartbeats: Heartbeats::default(),
             policy: Default::default(),
             revoked: Default::default(),
-            asked_marks: Vec::new(),
-            silent: false,
+            mark_queries: Vec::new(),
+            is_meta_unresponsive: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
         }
     }
 
     /// Sends the metadata service a shutdown notice. Without it, the service detects the shutdown only after 5 s.
-    pub(crate) async fn goodbye(self) {
+    pub(crate) async fn notify_shutdown(self) {
         let Some((node_id, _)) = self.registered else { return };
-        let goodbye = internal::HeartbeatRequest {
+        let notice = internal::HeartbeatRequest {
             node_id,
             run_id: self.run.to_vec(),
             leaving: true,
             ..internal::HeartbeatRequest::default()
         };
-        if let Err(error) = self.meta.with_deadline(GOODBYE_DEADLINE).heartbeat(goodbye).await {
+        if let Err(error) = self
+            .meta
+            .with_deadline(SHUTDOWN_NOTICE_DEADLINE)
+            .heartbeat(notice)
+            .await
+        {
             tracing::info!(%error, "can't tell the metadata servers that the node stops");
         }
     }
 
     /// Makes the next report register the node again, because a device's port may have changed.
-    pub(crate) fn register_anew(&mut self) {
+    pub(crate) fn reset_registration(&mut self) {
         self.registered = None;
     }
 
@@ -144,8 +149,8 @@ impl Reporter {
         if served.is_empty() && self.registered.is_none() {
             return;
         }
-        ask(devices).await;
-        self.spread_incarnation(devices);
+        refresh_statuses(devices).await;
+        self.propagate_incarnation(devices);
         let known = self.registered.as_ref().is_some_and(|(_, known)| *known == served);
         let outcome = if known {
             self.heartbeat(devices).await
@@ -158,16 +163,16 @@ impl Reporter {
         };
         self.note_cluster(outcome.as_ref().err(), devices);
         match outcome {
-            Ok(()) if self.silent => {
-                self.silent = false;
+            Ok(()) if self.is_meta_unresponsive => {
+                self.is_meta_unresponsive = false;
                 tracing::info!(node = self.name, "the metadata servers answer again");
             }
             Ok(()) => {}
-            Err(error) => self.failed(&error),
+            Err(error) => self.handle_error(&error),
         }
     }
 
-    fn failed(&mut self, error: &ClientError) {
+    fn handle_error(&mut self, error: &ClientError) {
         self.interval = self.interval.max(INTERVAL);
         match error.code {
             Code::NodeNotFound => self.registered = None,
@@ -182,20 +187,20 @@ impl Reporter {
             }
             _ => {}
         }
-        if !self.silent {
-            self.silent = true;
+        if !self.is_meta_unresponsive {
+            self.is_meta_unresponsive = true;
             tracing::warn!(node = self.name, %error, "can't tell the metadata servers how the node is; data is served");
         }
     }
 
     async fn register(&mut self, devices: &mut [Device]) -> Result<(), ClientError> {
         let mut registrations = Vec::new();
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for device in devices.iter().filter(|device| device.is_running()) {
             let (Some(opened), Some(status)) = (device.opened, &device.last_status) else {
                 continue;
             };
-            asked.push(opened.identity.device);
+            pending.push(opened.identity.device);
             self.disks
                 .examine(opened.identity.device, &device.path, opened.identity.iops);
             registrations.push(internal::RegisterDevice {
@@ -204,12 +209,12 @@ impl Reporter {
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
-                confirms_forgot: self.forgetful.contains(&opened.identity.device),
+                confirms_forgot: self.lost_writes.contains(&opened.identity.device),
                 last_volume: status.last_volume.as_ref().map(Into::into),
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
         }
-        let answer = self
+        let response = self
             .meta
             .register_node(internal::RegisterNodeRequest {
                 name: self.name.clone(),
@@ -220,15 +225,15 @@ impl Reporter {
                 feature_level: FEATURE_LEVEL.0,
             })
             .await?;
-        self.check_answer(&answer.incarnation, devices)?;
+        self.check_response(&response.incarnation, devices)?;
         tracing::info!(
             node = self.name,
-            id = answer.node_id,
-            devices = asked.len(),
+            id = response.node_id,
+            devices = pending.len(),
             "registered"
         );
-        let confirmed = self.forgetful.len();
-        for outcome in answer.devices {
+        let confirmed = self.lost_writes.len();
+        for outcome in response.devices {
             let Some(device) = devices.iter_mut().find(|device| {
                 outcome
                     .id
@@ -239,18 +244,18 @@ impl Reporter {
             };
             if !outcome.code.is_empty() {
                 device.refuse(outcome.message);
-            } else if let Some(id) = id_of(device).filter(|id| outcome.forgot && !self.forgetful.contains(id)) {
-                self.forgetful.push(id);
+            } else if let Some(id) = id_of(device).filter(|id| outcome.forgot && !self.lost_writes.contains(id)) {
+                self.lost_writes.push(id);
                 tracing::error!(
                     path = %device.path.display(),
                     "the device has forgotten writes that it had acknowledged: its disk, or its cache, is not reliable"
                 );
             }
         }
-        asked.retain(|id| devices.iter().filter_map(id_of).any(|served| served == *id));
-        self.registered = (self.forgetful.len() == confirmed).then_some((answer.node_id, asked));
+        pending.retain(|id| devices.iter().filter_map(id_of).any(|served| served == *id));
+        self.registered = (self.lost_writes.len() == confirmed).then_some((response.node_id, pending));
         self.usage.clear();
-        self.set_interval(answer.heartbeat_interval_ms);
+        self.set_interval(response.heartbeat_interval_ms);
         Ok(())
     }
 
@@ -262,27 +267,27 @@ impl Reporter {
             .iter()
             .filter_map(|device| report_of(device, &self.disks))
             .collect();
-        self.heartbeats.held.set(held(devices));
+        self.heartbeats.held.set(live_attachments(devices));
         let request = internal::HeartbeatRequest {
             node_id,
             run_id: self.run.to_vec(),
             devices: reports,
-            lights: self.disks.lights(),
-            damaged: damaged(devices),
+            lights: self.disks.led_results(),
+            damaged: damaged_volumes(devices),
             root_step: self.meta.identity().step_reached().0,
-            marks: marks(devices, &std::mem::take(&mut self.asked_marks)).await,
+            marks: marks(devices, &std::mem::take(&mut self.mark_queries)).await,
             ..internal::HeartbeatRequest::default()
         };
-        let answer = self.heartbeats.send(&self.meta, request).await?;
-        let incarnation = self.check_answer(&answer.incarnation, devices)?;
-        self.meta.set_endpoints(answer.members.clone());
-        self.asked_marks.clone_from(&answer.send_marks);
-        self.set_interval(answer.heartbeat_interval_ms);
-        self.tell_repair_tasks(node_id, &answer.repair_tasks);
-        self.disks.light(&answer.locate);
+        let response = self.heartbeats.send(&self.meta, request).await?;
+        let incarnation = self.check_response(&response.incarnation, devices)?;
+        self.meta.set_endpoints(response.members.clone());
+        self.mark_queries.clone_from(&response.send_marks);
+        self.set_interval(response.heartbeat_interval_ms);
+        self.publish_repair_tasks(node_id, &response.repair_tasks);
+        self.disks.set_leds(&response.locate);
         self.load.tick(&self.meta, devices);
-        self.follow_policy(node_id, answer.policy_digest, devices).await?;
-        for wanted in &answer.scrub {
+        self.follow_policy(node_id, response.policy_digest, devices).await?;
+        for wanted in &response.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {
                 // If the thread is stuck, the next heartbeat retries.
@@ -291,7 +296,7 @@ impl Reporter {
         }
         for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
             if let Phase::Running(thread) = &device.phase {
-                thread.raise_level(cairn_proto::level::Level(answer.feature_level));
+                thread.raise_level(cairn_proto::level::Level(response.feature_level));
                 let path = device.path.display();
                 let version = cairn_api::version();
                 thread.note_server(format!("{} as {path}, with version {version}", self.name));
@@ -299,19 +304,19 @@ impl Reporter {
             let Some(id) = id_of(device).map(internal::DeviceId::from) else {
                 continue;
             };
-            if answer.send_found.contains(&id) {
-                self.report_found(node_id, device, incarnation).await?;
-            } else if answer.send_inventory.contains(&id) {
+            if response.send_found.contains(&id) {
+                self.report_stored_volumes(node_id, device, incarnation).await?;
+            } else if response.send_inventory.contains(&id) {
                 self.inventory(node_id, device, id, incarnation).await?;
             }
         }
         for device in devices.iter() {
-            self.report_usage(node_id, device, &answer.send_usage).await?;
+            self.report_usage(node_id, device, &response.send_usage).await?;
         }
-        self.spread_revoked(&answer, devices, incarnation).await
+        self.propagate_revoked(&response, devices, incarnation).await
     }
 
-    fn tell_repair_tasks(&self, node_id: u64, tasks: &[internal::RepairTask]) {
+    fn publish_repair_tasks(&self, node_id: u64, tasks: &[internal::RepairTask]) {
         // Skip a task with an invalid generation, which cannot have been granted.
         let task =
             |task: &internal::RepairTask| Some((VolumeId(task.volume_id), Generation::new(task.generation_seen)?));
@@ -338,7 +343,7 @@ impl Reporter {
         let Ok(Some(replicas)) = timeout(INTERVAL, thread.inventory()).await else {
             return Ok(());
         };
-        let Ok(Some(volumes)) = timeout(INTERVAL, thread.found(incarnation)).await else {
+        let Ok(Some(volumes)) = timeout(INTERVAL, thread.stored_volumes(incarnation)).await else {
             return Ok(());
         };
         let describe = |held: &HeldReplica| {
@@ -371,12 +376,12 @@ impl Reporter {
                 inventory_digest: digest,
                 proof: None,
             };
-            let mut answer = self.meta.report_inventory(request.clone()).await?;
-            if let Some(wanted) = answer.prove_volume_id {
+            let mut response = self.meta.report_inventory(request.clone()).await?;
+            if let Some(wanted) = response.prove_volume_id {
                 request.proof = volumes.iter().find(|found| found.volume.0 == wanted).map(Into::into);
-                answer = self.meta.report_inventory(request).await?;
+                response = self.meta.report_inventory(request).await?;
             }
-            let drop: Vec<HeldReplica> = answer.drop.iter().filter_map(held_of).collect();
+            let drop: Vec<HeldReplica> = response.drop.iter().filter_map(held_of).collect();
             if !drop.is_empty() {
                 tracing::info!(path = %device.path.display(), replicas = drop.len(), "dropping what nobody needs");
                 thread.drop_replicas(incarnation, drop);
@@ -398,61 +403,61 @@ fn id_of(device: &Device) -> Option<DeviceId> {
 
 /// Refreshes the status of all devices. They are queried concurrently, because waiting for stuck devices one by one
 /// could delay the heartbeat until the whole node is considered dead.
-async fn ask(devices: &mut [Device]) {
-    let answer = |device: &Device| match &device.phase {
+async fn refresh_statuses(devices: &mut [Device]) {
+    let response = |device: &Device| match &device.phase {
         Phase::Running(thread) => thread.status(),
         _ => None,
     };
-    let answers: Vec<_> = devices.iter().map(answer).collect();
+    let responses: Vec<_> = devices.iter().map(response).collect();
     let end = Instant::now() + INTERVAL;
-    for (device, answer) in devices.iter_mut().zip(answers) {
-        let status = match answer {
-            Some(answer) => timeout_at(end, answer).await.ok().and_then(Result::ok),
+    for (device, response) in devices.iter_mut().zip(responses) {
+        let status = match response {
+            Some(response) => timeout_at(end, response).await.ok().and_then(Result::ok),
             None => None,
         };
         if let Some(status) = status {
             device.last_status = Some(status);
-            device.silent_since = None;
+            device.unresponsive_since = None;
         } else if let Some(last) = &mut device.last_status {
-            let silence = device.silent_since.get_or_insert(end).elapsed();
-            outdate(last, device.trouble.as_deref(), silence);
+            let silence = device.unresponsive_since.get_or_insert(end).elapsed();
+            mark_status_stale(last, device.last_error.as_deref(), silence);
         }
     }
 }
 
 /// Collects the devices' responses to the metadata leader's queries about frozen views and replica digests.
-async fn marks(devices: &[Device], asked: &[internal::Mark]) -> Vec<internal::Mark> {
-    let asked = Vec::from_iter(asked.iter().filter_map(internal::Mark::read));
+async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::Mark> {
+    let pending = Vec::from_iter(pending.iter().filter_map(internal::Mark::to_mark));
     let end = Instant::now() + INTERVAL;
-    let mut answers = Vec::new();
-    for device in devices.iter().filter(|device| device.silent_since.is_none()) {
+    let mut responses = Vec::new();
+    for device in devices.iter().filter(|device| device.unresponsive_since.is_none()) {
         let (Phase::Running(thread), Some(id)) = (&device.phase, id_of(device)) else {
             continue;
         };
-        let own = Vec::from_iter(asked.iter().filter(|(of, _)| *of == id).map(|(_, mark)| *mark));
+        let own = Vec::from_iter(pending.iter().filter(|(of, _)| *of == id).map(|(_, mark)| *mark));
         if !own.is_empty()
             && let Ok(Some(marks)) = timeout_at(end, thread.marks(own)).await
         {
-            answers.extend(marks.iter().map(|mark| internal::Mark::new(id, mark)));
+            responses.extend(marks.iter().map(|mark| internal::Mark::new(id, mark)));
         }
     }
-    answers
+    responses
 }
 
 /// Updates the last known status of an unresponsive device: clears its live attachments, and marks it as failed if
 /// there is an error in `trouble` or `silence` has reached `THREAD_TIMEOUT`.
-fn outdate(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
+fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
     last.held.clear();
     if let Some(trouble) = trouble {
         last.failed = Some(trouble.to_string());
     } else if silence >= THREAD_TIMEOUT {
-        let words = || "its thread does not answer: see the log of the kernel".to_string();
-        last.failed.get_or_insert_with(words);
+        let message = || "its thread does not answer: see the log of the kernel".to_string();
+        last.failed.get_or_insert_with(message);
     }
 }
 
 /// Builds the heartbeat entry of a device. Returns `None` if the device has never reported a status.
-fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat> {
+fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
     let mut report = internal::DeviceHeartbeat {
         id: Some(id_of(device)?.into()),
@@ -482,14 +487,14 @@ fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat
 }
 
 /// Returns the attachments whose holder is connected to any of the devices.
-fn held(devices: &[Device]) -> BTreeSet<Holder> {
+fn live_attachments(devices: &[Device]) -> BTreeSet<Holder> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     statuses.flat_map(|status| status.held.iter().copied()).collect()
 }
 
 /// Returns the volumes with damaged blocks on any of the devices. Failed devices are skipped: they cannot be repaired
 /// in place, and their replicas are rebuilt elsewhere.
-fn damaged(devices: &[Device]) -> Vec<u64> {
+fn damaged_volumes(devices: &[Device]) -> Vec<u64> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     let statuses = statuses.filter(|status| status.failed.is_none());
     let damaged: BTreeSet<u64> = statuses
@@ -556,13 +561,13 @@ mod tests {
                 by_operator: false,
                 detected_volatile: true,
             },
-            phase: Phase::Ended(None),
+            phase: Phase::Stopped(None),
             identity: None,
             opened: None,
-            trouble: trouble.map(str::to_string),
+            last_error: trouble.map(str::to_string),
             last_status: Some(last_status),
             load: Default::default(),
-            silent_since: None,
+            unresponsive_since: None,
             watch: Default::default(),
         }
     }
@@ -594,29 +599,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_device_has_said_before_it_ended_is_not_told_for_ever() {
+    async fn last_status_of_stopped_device_expires() {
         let mut devices = [ended(Some("its thread is gone"), status())];
-        assert_eq!((held(&devices).len(), damaged(&devices).len()), (1, 1));
-        ask(&mut devices).await;
-        assert_eq!((held(&devices).len(), damaged(&devices).len()), (0, 0));
+        assert_eq!(
+            (live_attachments(&devices).len(), damaged_volumes(&devices).len()),
+            (1, 1)
+        );
+        refresh_statuses(&mut devices).await;
+        assert_eq!(
+            (live_attachments(&devices).len(), damaged_volumes(&devices).len()),
+            (0, 0)
+        );
     }
 
     #[test]
-    fn a_device_whose_thread_does_not_answer_counts_as_failed_in_the_end() {
+    fn unresponsive_device_eventually_counts_as_failed() {
         let mut last = status();
-        outdate(&mut last, None, Duration::from_secs(1));
+        mark_status_stale(&mut last, None, Duration::from_secs(1));
         assert_eq!(last.failed, None);
-        outdate(&mut last, None, THREAD_TIMEOUT);
+        mark_status_stale(&mut last, None, THREAD_TIMEOUT);
         assert!(last.failed.is_some());
     }
 
     #[test]
-    fn damage_of_a_device_that_has_failed_is_not_told() {
+    fn damage_of_failed_device_is_not_reported() {
         let failed = HostStatus {
             failed: Some("a write failed".to_string()),
             ..status()
         };
-        assert_eq!(damaged(&[ended(None, status())]), [7]);
-        assert!(damaged(&[ended(None, failed)]).is_empty());
+        assert_eq!(damaged_volumes(&[ended(None, status())]), [7]);
+        assert!(damaged_volumes(&[ended(None, failed)]).is_empty());
     }
 }

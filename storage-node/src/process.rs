@@ -4,8 +4,8 @@
 pub(crate) mod device;
 mod error;
 pub mod format;
-mod late;
 pub mod memory;
+mod opener;
 mod reload;
 mod swap;
 
@@ -18,7 +18,7 @@ use cairn_http::{MetricsServer, serve_metrics};
 use cairn_proto::ids::{Generation, VolumeId};
 use device::{Device, Phase};
 pub use error::NodeError;
-use late::Prepared;
+use opener::PreparedDevices;
 pub use reload::check_change;
 use tokio::sync::{mpsc, watch};
 
@@ -51,9 +51,9 @@ pub struct Node {
     port: Port,
     /// Receives devices once they become usable, after being unusable at startup, failing to open, or failing in
     /// service.
-    late: mpsc::Receiver<Device>,
-    found: mpsc::Sender<Device>,
-    changes: reload::Changes,
+    late_devices: mpsc::Receiver<Device>,
+    late_sender: mpsc::Sender<Device>,
+    changes: reload::ReloadState,
     metrics: Option<MetricsServer>,
     repair_tasks: watch::Sender<RepairTasks>,
 }
@@ -84,7 +84,11 @@ impl Node {
             None => None,
         };
         let meta = config.meta.clone().with_deadline(CALL_DEADLINE);
-        let Prepared { devices, late, found } = late::prepare_all(&config).await?;
+        let PreparedDevices {
+            devices,
+            late_devices: late,
+            late_sender: found,
+        } = opener::prepare_all(&config).await?;
         let wanted = config.clone();
         let bound = tokio::task::spawn_blocking(move || device::bind_port(&wanted));
         let port = bound.await.expect("the port is bound, or there is an error")?;
@@ -99,9 +103,9 @@ impl Node {
             meta,
             devices,
             port,
-            late,
-            found,
-            changes: reload::Changes::default(),
+            late_devices: late,
+            late_sender: found,
+            changes: reload::ReloadState::default(),
             metrics,
             repair_tasks: watch::Sender::new(RepairTasks::default()),
         })
@@ -136,32 +140,32 @@ impl Node {
             never = meta.watch() => match never {},
             error = self.serve(&mut reporter) => Err(error),
         };
-        tokio::join!(reporter.goodbye(), self.stop());
+        tokio::join!(reporter.notify_shutdown(), self.stop());
         outcome
     }
 
     /// Supervises the devices and sends heartbeats. Returns only when no device is left to serve.
     async fn serve(&mut self, reporter: &mut Reporter) -> NodeError {
         loop {
-            self.take_in_late();
+            self.add_late_devices();
             if self.reload() {
-                reporter.register_anew();
+                reporter.reset_registration();
             }
 
             for device in &mut self.devices {
                 device.start(&self.config, &self.port);
             }
-            self.port.serve(self.places().len());
+            self.port.serve(self.occupied_indexes().len());
             for device in &mut self.devices {
-                device.look().await;
+                device.poll().await;
             }
-            self.open_failed();
-            if let Some(error) = device::nothing_left(&mut self.devices) {
+            self.reopen_failed();
+            if let Some(error) = device::error_if_all_failed(&mut self.devices) {
                 return error;
             }
-            self.set_aside_failed();
+            self.remove_failed();
             reporter.report(&mut self.devices).await;
-            memory::share_out(self.config.memory, self.places().len(), &mut self.devices);
+            memory::distribute(self.config.memory, self.occupied_indexes().len(), &mut self.devices);
             let pause = if self.devices.iter().any(Device::is_opening) {
                 OPENING_PAUSE
             } else {
@@ -172,13 +176,13 @@ impl Node {
     }
 
     /// Adds the devices that have become usable since the last call.
-    fn take_in_late(&mut self) {
-        while let Ok(device) = self.late.try_recv() {
+    fn add_late_devices(&mut self) {
+        while let Ok(device) = self.late_devices.try_recv() {
             tracing::info!(path = %device.path.display(), "the device can be used now");
             // Replace the failed entry for this configuration slot.
             self.devices.retain(|known| known.index != device.index);
             self.devices.push(device);
-            if let Err(error) = device::check_together(&self.devices) {
+            if let Err(error) = device::check_unique_uuids(&self.devices) {
                 tracing::error!("{error}");
                 self.devices.pop();
             }
@@ -187,17 +191,17 @@ impl Node {
 
     /// Schedules the reopening of devices that failed in service. Until they are reopened, heartbeats report them as
     /// failed.
-    fn open_failed(&mut self) {
+    fn reopen_failed(&mut self) {
         for device in self.devices.iter_mut().filter(|device| device.has_failed_in_use()) {
-            late::open_again(&self.config, device, &self.found);
-            device.phase = Phase::Ended(None);
+            opener::schedule_reopen(&self.config, device, &self.late_sender);
+            device.phase = Phase::Stopped(None);
         }
     }
 
     /// Removes the devices that failed to open or that the metadata service rejected, and schedules a retry for each.
-    fn set_aside_failed(&mut self) {
+    fn remove_failed(&mut self) {
         for device in self.devices.extract_if(.., |device| device.has_failed_to_open()) {
-            late::open_again(&self.config, &device, &self.found);
+            opener::schedule_reopen(&self.config, &device, &self.late_sender);
         }
     }
 
@@ -211,7 +215,7 @@ impl Node {
         let ended = async {
             for device in &mut self.devices {
                 if let Phase::Running(thread) | Phase::Opening(thread, _) = &mut device.phase
-                    && let Err(error) = thread.ended().await
+                    && let Err(error) = thread.join().await
                 {
                     tracing::warn!(path = %device.path.display(), %error, "the device's thread");
                 }
@@ -225,7 +229,7 @@ impl Node {
 }
 
 fn check(config: &NodeConfig) -> Result<(), NodeError> {
-    let refuse = |words: String| Err(NodeError::Config(words));
+    let refuse = |message: String| Err(NodeError::Config(message));
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if config.name.is_empty() || config.name.len() > 128 || !config.name.chars().all(is_name_char) {
         return refuse(format!(
@@ -239,7 +243,7 @@ fn check(config: &NodeConfig) -> Result<(), NodeError> {
             config.devices.len()
         ));
     }
-    memory::check(config.memory, config.devices.len(), memory::of_host()).map_err(NodeError::Config)?;
+    memory::check(config.memory, config.devices.len(), memory::host_memory()).map_err(NodeError::Config)?;
     config.limits.driver.io_engine.probe().map_err(NodeError::Engine)?;
     if config.meta.endpoints().is_empty() {
         return refuse("no metadata server is given: give the address of at least one".to_string());

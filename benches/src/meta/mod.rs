@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use cairn_meta::heal::condition::Conditions;
-use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
+use cairn_meta::heal::condition::HealthEvaluator;
+use cairn_meta::heal::{AttachmentReport, HealSettings, Observations, decide};
 use cairn_meta::limits::{NODES_MAX, VOLUMES_MAX};
 use cairn_meta::state::State;
 use cairn_meta::state::command::*;
@@ -57,7 +57,7 @@ pub struct MetaOptions {
 #[derive(Default)]
 struct Cluster {
     state: State,
-    view: View,
+    view: Observations,
     now: Time,
     settings: HealSettings,
     dead: Option<NodeId>,
@@ -201,7 +201,7 @@ fn creation(number: u32) -> CreateVolume {
 fn attachment(number: u32) -> Attach {
     Attach {
         process: Default::default(),
-        volume: Selector::Name(creation(number).name),
+        volume: VolumeRef::Name(creation(number).name),
         client: ClientId([1; 16]),
         address: "hypervisor".to_string(),
         force: false,
@@ -253,7 +253,7 @@ impl Cluster {
         let node = self.state.devices()[&first.in_sync[0]].node;
         self.dead = Some(node);
         let ejections = self.state.replicas_on(node).map(|(id, group, device)| ConfigureGroups {
-            volume: Selector::Id(id.volume),
+            volume: VolumeRef::Id(id.volume),
             generation: self.state.volumes()[&id.volume].generation,
             changes: vec![GroupChange {
                 index: id.index,
@@ -287,8 +287,8 @@ impl Cluster {
                 .iter()
                 .filter(|(_, device)| Some(device.node) != self.dead)
             {
-                view.heard_node(device.node, now);
-                view.heard_device(*id, now);
+                view.handle_heartbeat(device.node, now);
+                view.record_device(*id, now);
             }
             for (id, volume) in state.volumes() {
                 let report = AttachmentReport {
@@ -298,7 +298,7 @@ impl Cluster {
                     damaged_blocks: 0,
                     repaired_blocks: 0,
                 };
-                view.heard_attachment(*id, report, state, now);
+                view.record_attachment(*id, report, state, now);
             }
             let (time, commands) = timed(|| decide(state, view, now, &self.settings));
             times.push(time);
@@ -308,6 +308,6 @@ impl Cluster {
     }
 
     fn status(&self) -> Duration {
-        timed(|| Conditions::new(&self.state, &self.view, self.now, &self.settings).survey()).0
+        timed(|| HealthEvaluator::new(&self.state, &self.view, self.now, &self.settings).survey()).0
     }
 }

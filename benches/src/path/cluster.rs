@@ -6,8 +6,8 @@ use anyhow::anyhow;
 use cairn_chaos::sim::wire;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant, GroupConfig, MetaAnswer, MetaCall, MetaReply,
-    MetaRequest, VolumeDescription, VolumeHandle,
+    Action, ConnId, CoreConfig, DeviceEntry, Event, Grant, GroupConfig, MetaCall, MetaReply, MetaRequest, MetaResponse,
+    SizedDescriptor, VolumeDescription, VolumeHandle,
 };
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::api::{OpId, VolumeOp};
@@ -154,14 +154,14 @@ impl Cluster {
                 | Action::Report(_)
                 | Action::Digest(_)
                 | Action::Waits(_)
-                | Action::Answer(_)
+                | Action::TaskResponse(_)
                 | Action::Incarnation(_)
                 | Action::Notice { .. }
                 | Action::DeviceNotice { .. } => {}
             }
         }
         while let Some(request) = self.meta.pop_front() {
-            let answer = MetaAnswer {
+            let answer = MetaResponse {
                 request: request.request,
                 result: Ok(meta_says(&request)),
             };
@@ -264,10 +264,10 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         addresses: vec![format!("node-{node}:7402")],
         ..DeviceEntry::default()
     });
-    match &request.question {
+    match &request.call {
         MetaCall::Attach | MetaCall::AttachFree | MetaCall::Renew | MetaCall::AttachForRepair => MetaReply::Attached {
             lineage: Default::default(),
-            described: Described {
+            descriptor: SizedDescriptor {
                 descriptor: Descriptor::sign(&KEY.root(), CLUSTER, request.id, (Default::default(), Revision(1)), &[]),
                 size: ByteSize(cairn_proto::limits::VOLUME_BYTES_MAX),
             },
@@ -282,7 +282,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         MetaCall::Detach { .. } => MetaReply::Detached,
         MetaCall::AttachFor(_)
         | MetaCall::Refresh
-        | MetaCall::Holding(_)
+        | MetaCall::ReportHolder(_)
         | MetaCall::Amend { .. }
         | MetaCall::Probe
         | MetaCall::Sources { .. }

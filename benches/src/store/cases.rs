@@ -358,7 +358,7 @@ impl Round<'_> {
         let begun = Instant::now();
         let mut blocks = 0;
         let mut is_full = false;
-        let moved_for_room = self.store().store.counters().blocks_moved_for_room;
+        let moved_for_room = self.store().store.counters().blocks_moved_for_runs;
         let mut from = ScrubCursor::START;
         loop {
             let reply = self.store().alone(StoreRequest::Compact { from })?;
@@ -385,7 +385,7 @@ impl Round<'_> {
                 self.number
             );
         }
-        let moved_for_room = self.store().store.counters().blocks_moved_for_room - moved_for_room;
+        let moved_for_room = self.store().store.counters().blocks_moved_for_runs - moved_for_room;
         let names = match full {
             "80" => ["moved80-blocks", "moved80-blocks-for-room", "move80-mib-per-s"],
             _ => ["moved-blocks", "moved-blocks-for-room", "move-mib-per-s"],

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::BareDevice;
 
@@ -23,7 +23,7 @@ pub trait Disk {
     /// In words.
     fn wait(&mut self, timeout: Duration) -> anyhow::Result<()>;
     /// What has ended next.
-    fn completion(&mut self) -> Option<DiskDone>;
+    fn completion(&mut self) -> Option<DiskCompletion>;
     /// Operations that have not ended.
     fn in_flight(&self) -> usize;
 
@@ -50,7 +50,7 @@ impl Disk for BareDevice {
         BareDevice::wait(self, timeout).map_err(anyhow::Error::from)
     }
 
-    fn completion(&mut self) -> Option<DiskDone> {
+    fn completion(&mut self) -> Option<DiskCompletion> {
         BareDevice::completion(self)
     }
 
@@ -64,7 +64,7 @@ impl Disk for BareDevice {
 #[derive(Debug)]
 pub struct NullDevice {
     geometry: DiskGeometry,
-    done: VecDeque<DiskDone>,
+    done: VecDeque<DiskCompletion>,
     zeroes: Bytes,
 }
 
@@ -94,14 +94,14 @@ impl Disk for NullDevice {
             DiskOp::Write { token, .. } | DiskOp::Flush { token } => (token, Bytes::new()),
         };
         let result = Ok(content);
-        self.done.push_back(DiskDone { token, result });
+        self.done.push_back(DiskCompletion { token, result });
     }
 
     fn wait(&mut self, _timeout: Duration) -> anyhow::Result<()> {
         Ok(())
     }
 
-    fn completion(&mut self) -> Option<DiskDone> {
+    fn completion(&mut self) -> Option<DiskCompletion> {
         self.done.pop_front()
     }
 

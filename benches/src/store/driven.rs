@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use cairn_proto::block::Content as BlockContent;
 use cairn_proto::checksum::{ChecksumAlgorithm, range_checksums};
-use cairn_proto::disk::DiskDone;
+use cairn_proto::disk::DiskCompletion;
 use cairn_proto::ids::{
     ChunkIndex, ClusterId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Incarnation, Layer, Seq, Version,
     VolumeId,
@@ -122,7 +122,7 @@ impl<D: Disk> Driven<D> {
             range: range(block, 1),
             version: version(self.seq),
             content: WriteContent::Zero,
-            puts_back: false,
+            is_undo: false,
         };
         self.alone(zeroes).map(|_| ())
     }
@@ -213,7 +213,7 @@ impl<D: Disk> Driven<D> {
             range,
             version: version(self.seq),
             content: WriteContent::Data { bytes, checksums },
-            puts_back: false,
+            is_undo: false,
         }
     }
 
@@ -299,7 +299,7 @@ pub fn open_on_null_device(
     Ok((disk, store))
 }
 
-fn memory_done(memory: &mut cairn_storage_node::testing::MemoryDevice) -> Vec<DiskDone> {
+fn memory_done(memory: &mut cairn_storage_node::testing::MemoryDevice) -> Vec<DiskCompletion> {
     let tokens: Vec<_> = memory.in_flight().map(op_token).collect();
     tokens.into_iter().map(|token| memory.complete(token)).collect()
 }

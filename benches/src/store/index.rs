@@ -8,7 +8,7 @@ use anyhow::{anyhow, bail};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::store::StoreLimits;
-use cairn_storage_node::testing::store::dense::{Dense, scaled_limits};
+use cairn_storage_node::testing::store::dense::{DenseStore, scaled_limits};
 
 use super::spin::resident_bytes;
 
@@ -72,12 +72,12 @@ pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
     let counted = COUNTED_WRITES / options.scale;
     let mut figures = Figures::default();
 
-    let mut small = Dense::filled(blocks(SMALL_BYTES), limits(options.memory.0));
+    let mut small = DenseStore::filled(blocks(SMALL_BYTES), limits(options.memory.0));
     small.overwrite(counted);
     let small_cost = small.bytes_per_write(counted);
     drop(small);
 
-    let mut dense = Dense::filled(blocks(options.size.0), limits(u64::MAX));
+    let mut dense = DenseStore::filled(blocks(options.size.0), limits(u64::MAX));
     let index_max = (options.size.0 / options.scale) as f64 * INDEX_PART_MAX / MIB;
     let counters = dense.store.counters();
     let on_device = index_mib(&dense);
@@ -109,7 +109,7 @@ pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
 }
 
 /// Returns the longest time of 64 writes, and the most memory that the index took.
-fn overwrite(dense: &mut Dense, writes: u64) -> (Duration, u64) {
+fn overwrite(dense: &mut DenseStore, writes: u64) -> (Duration, u64) {
     let mut longest = Duration::ZERO;
     let mut memory = 0;
     for _ in 0..writes / 64 {
@@ -125,7 +125,7 @@ fn overwrite(dense: &mut Dense, writes: u64) -> (Duration, u64) {
     (longest, memory)
 }
 
-fn open(dense: &mut Dense, limits: StoreLimits, scale: u64, figures: &mut Figures) {
+fn open(dense: &mut DenseStore, limits: StoreLimits, scale: u64, figures: &mut Figures) {
     dense.kill_before_checkpoint();
     let begun = Instant::now();
     let read = dense.reopen(limits) as f64 / MIB;
@@ -140,14 +140,14 @@ fn open(dense: &mut Dense, limits: StoreLimits, scale: u64, figures: &mut Figure
     );
 }
 
-fn most_reads(dense: &mut Dense) -> f64 {
+fn most_reads(dense: &mut DenseStore) -> f64 {
     (0..READS).map(|_| dense.read().reads).max().unwrap_or(0) as f64
 }
 
-fn index_mib(dense: &Dense) -> f64 {
+fn index_mib(dense: &DenseStore) -> f64 {
     (dense.store.counters().index_blocks * BLOCK_BYTES as u64) as f64 / MIB
 }
 
-fn held_mib(dense: &Dense) -> f64 {
+fn held_mib(dense: &DenseStore) -> f64 {
     resident_bytes().saturating_sub(dense.device.memory() as u64) as f64 / MIB
 }

@@ -1,6 +1,6 @@
 //! Fuzz targets for the objects of a backup store.
 
-use cairn_offsite::testing::fuzz;
+use cairn_backup::testing::fuzz;
 
 use super::Target;
 

@@ -91,5 +91,5 @@ fn run(input: &[u8]) {
 fn run_nonsense(input: &[u8]) {
     let seed = input.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte)));
     let image = &IMAGES[seed as usize % IMAGES.len()];
-    examine(image.nonsense(seed), 1);
+    examine(image.with_corrupt_fields(seed), 1);
 }

@@ -136,19 +136,19 @@ fn run_handshake_with(tls: TlsMode, input: &[u8]) {
                 {
                     panic!("{action:?} before TLS")
                 }
-                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[cairn_export::nbd::protocol::Bitmap {
+                HandshakeAction::ListBitmaps(_) => handshake.supply_bitmaps(&[cairn_export::nbd::protocol::Bitmap {
                     name: "a".to_string(),
                     above: Default::default(),
                 }]),
-                HandshakeAction::ListExports => handshake.catalogue(Ok(vec!["demo".to_string()])),
+                HandshakeAction::ListExports => handshake.supply_exports(Ok(vec!["demo".to_string()])),
                 HandshakeAction::Describe(name) if name == "demo" => {
-                    handshake.description(Ok(ExportInfo {
+                    handshake.supply_description(Ok(ExportInfo {
                         size: 1 << 30,
                         read_only: false,
                     }));
                 }
                 HandshakeAction::Describe(_) => {
-                    handshake.description(Err(Refusal::Unknown));
+                    handshake.supply_description(Err(Refusal::Unknown));
                 }
                 HandshakeAction::Send(bytes) => assert!(bytes.len() < 1 << 20, "{} bytes to send", bytes.len()),
                 HandshakeAction::Close(_) | HandshakeAction::Transmission(_) => return,

@@ -6,10 +6,10 @@ use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
 use cairn_testkit::samples::{CLUSTER, CREDENTIAL, capability, card};
-use cairn_trust::tls::{Expect, client_config, server_config};
+use cairn_trust::tls::{ServerIdentity, client_config, server_config};
 use cairn_trust::{Credential, Identity};
 use cairn_wire::outbox::Outbox;
-use cairn_wire::tls::{Records, Tls, TlsError, Wire};
+use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 
 use super::Target;
 
@@ -78,7 +78,7 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 /// One end of a TLS session, with all plaintext that it has sent and received.
 #[derive(Default)]
 struct End {
-    wire: Wire,
+    wire: Encryption,
     plain: Outbox,
     sent: Vec<u8>,
     received: Vec<u8>,
@@ -90,19 +90,19 @@ impl End {
         let more: Vec<u8> = (self.sent.len()..).take(count).map(|at| (at % 251) as u8).collect();
         self.sent.extend(&more);
         self.plain.push(more.into());
-        self.wire.seal(&mut self.plain);
+        self.wire.encrypt(&mut self.plain);
         let ready = std::mem::take(self.wire.ready_mut(&mut self.plain));
         ready.front(usize::MAX).concat()
     }
 
     fn receive(&mut self, bytes: &[u8], piece_bytes: usize) -> Result<(), TlsError> {
-        let Wire::Tls(tls) = &mut self.wire else {
+        let Encryption::Tls(tls) = &mut self.wire else {
             unreachable!("both ends speak TLS")
         };
-        let mut records = Records::new(piece_bytes);
+        let mut records = RecordBuffer::new(piece_bytes);
         let mut buffer = [0; 1000];
         for piece in bytes.chunks(piece_bytes) {
-            records.room()[..piece.len()].copy_from_slice(piece);
+            records.spare_buffer()[..piece.len()].copy_from_slice(piece);
             records.received(piece.len());
             while let count @ 1.. = tls.read(&mut records, buffer.split_at_mut(piece_bytes % 1000).into())? {
                 self.received.extend(&buffer[..count]);
@@ -116,9 +116,13 @@ impl End {
 /// the size of the pieces, a kind of harm, and its place.
 fn run_tls(script: &[u8]) {
     let key = IDENTITY.key();
-    let client = Tls::client(client_config(&IDENTITY, &key, Expect::Keys(vec![key.fingerprint])));
+    let client = Tls::client(client_config(
+        &IDENTITY,
+        &key,
+        ServerIdentity::Keys(vec![key.fingerprint]),
+    ));
     let mut ends = [client, Tls::server(server_config(&key))].map(|tls| End {
-        wire: Wire::Tls(Box::new(tls.renewing_keys_after(2))),
+        wire: Encryption::Tls(Box::new(tls.renewing_keys_after(2))),
         ..End::default()
     });
     let mut is_harmed = false;

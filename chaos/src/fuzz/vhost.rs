@@ -119,7 +119,7 @@ fn serve(device: &mut Device<Ram>, ops: &mut Vec<VolumeOp>) {
                 assert!(running.len() <= REQUESTS_MAX);
                 assert!(device.held_bytes() <= HELD_BYTES_MAX + u64::from(OP_BYTES_MAX));
                 let Some((token, op)) = running.pop() else {
-                    return device.rest();
+                    return device.stop_polling();
                 };
                 device.complete(token, result(&op));
                 ops.push(op);

@@ -10,7 +10,7 @@ pub(super) const TARGET: Target = Target {
     name: "views",
     what: "tables of views, and each change of those that are accepted",
     cost: 2,
-    corpus: || vec![table().to_bytes(), table().give_up().to_bytes()],
+    corpus: || vec![table().to_bytes(), table().abort_attempt().to_bytes()],
     mend: |_| (),
     run,
 };
@@ -19,7 +19,7 @@ fn run(input: &[u8]) {
     let Ok(table) = ViewTable::from_bytes(input) else {
         return;
     };
-    let mut changed = vec![Ok(table.give_up()), table.close_spans()];
+    let mut changed = vec![Ok(table.abort_attempt()), table.close_spans()];
     for view in table.views() {
         assert!(
             table

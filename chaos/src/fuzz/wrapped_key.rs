@@ -1,6 +1,6 @@
 //! Fuzz target for the wrapped key of an encrypted volume.
 
-use cairn_crypt::{Kek, Owner, VolumeKey, Wrapping};
+use cairn_crypt::{Kek, KeyOwner, VolumeKey, WrappedKey};
 use cairn_proto::ids::{ClusterId, VolumeId};
 
 use super::Target;
@@ -14,7 +14,7 @@ pub(super) const TARGET: Target = Target {
     run,
 };
 
-const OWNER: Owner = Owner {
+const OWNER: KeyOwner = KeyOwner {
     cluster: ClusterId([1; 16]),
     volume: VolumeId(7),
 };
@@ -22,12 +22,12 @@ const KEK: [u8; 32] = [2; 32];
 
 fn corpus() -> Vec<Vec<u8>> {
     let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
-    let wrap = |ticket: &str| Wrapping::new(&key, OWNER, &Kek(KEK.into()), ticket.to_string(), [3; 12]).encode();
+    let wrap = |ticket: &str| WrappedKey::new(&key, OWNER, &Kek(KEK.into()), ticket.to_string(), [3; 12]).encode();
     vec![wrap(""), wrap("vault:v1:8SDd3WHDOjf7mq69")]
 }
 
 fn run(input: &[u8]) {
-    let Some(wrapping) = Wrapping::decode(input) else {
+    let Some(wrapping) = WrappedKey::decode(input) else {
         return;
     };
     assert_eq!(wrapping.encode(), input);

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use cairn_crypt::Kek;
 use cairn_testkit::cluster::Part;
-use cairn_trust::whole_file;
+use cairn_trust::atomic_file;
 
 use super::report::{Failure, FailureKind};
 use super::run::{Run, RunOptions};
@@ -74,10 +74,10 @@ fn rotate(run: &mut Run, round: u32) -> Result<(), Failure> {
 
 /// Draws the KEK of a round, and writes a configuration that names it and the one before it.
 pub(super) fn add_kek(dir: &Path, round: u32) -> Result<(), Failure> {
-    whole_file::write(&dir.join(name(round)), 0o600, &Kek(cairn_trust::random()).to_hex()).map_err(failed)?;
+    atomic_file::write(&dir.join(name(round)), 0o600, &Kek(cairn_trust::random()).to_hex()).map_err(failed)?;
     let names = (round.saturating_sub(1)..=round).map(name);
     let sections: String = names.map(|name| format!("[keys.{name}]\nfile = '{name}'\n")).collect();
-    whole_file::write(&config(dir), 0o600, &format!("version = 1\n{sections}")).map_err(failed)
+    atomic_file::write(&config(dir), 0o600, &format!("version = 1\n{sections}")).map_err(failed)
 }
 
 /// The name of the KEK of a round.

@@ -195,7 +195,7 @@ impl World {
                 && state
                     .devices()
                     .get(device)
-                    .is_some_and(|it| it.state == DeviceState::Active && !it.forgot)
+                    .is_some_and(|it| it.state == DeviceState::Active && !it.lost_writes)
                 && !state.kept_copies().any(|kept| kept == device)
         };
         let is_damaged = self.slots.values().any(|slot| match &slot.actor {
@@ -203,7 +203,7 @@ impl World {
             _ => false,
         });
         let bytes = sizes.of_group(id);
-        if bytes == 0 || is_damaged || state.groups_not_whole().contains(&id) || !group.in_sync.iter().all(is_usable) {
+        if bytes == 0 || is_damaged || state.unhealthy_groups().contains(&id) || !group.in_sync.iter().all(is_usable) {
             return None;
         }
         let level = |device: &DeviceId, bytes: u64| {

@@ -264,7 +264,7 @@ pub fn hunt_one(planted: Planted, first: Option<u64>, seeds_max: u64) -> Found {
     }
 }
 
-/// The simulator makes no backups. The model in the tests of `cairn-offsite` finds their bugs.
+/// The simulator makes no backups. The model in the tests of `cairn-backup` finds their bugs.
 fn simulated() -> impl Iterator<Item = &'static Planted> {
     Planted::ALL.iter().filter(|planted| planted.component() != "backup")
 }

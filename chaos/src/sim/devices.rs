@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_client::fencing::api::{DeviceState, Plug};
+use cairn_client::fencing::api::{DeviceState, PlugPolicy};
 use cairn_client::volume::api::VolumeReply;
-use cairn_meta::state::command::{ChangeSettings, Command, EvictVolume, Selector};
+use cairn_meta::state::command::{ChangeSettings, Command, EvictVolume, VolumeRef};
 use cairn_meta::state::guests::Guests;
 use cairn_proto::ids::{Family, VolumeId};
 use cairn_proto::time::Time;
@@ -33,7 +33,7 @@ const MIGRATION_STEP: Duration = Duration::from_millis(2500);
 /// State of a guest that is a block device. The guest is identified by its first session.
 struct Device {
     /// `Resumed` once the kernel has the device.
-    plug: Plug,
+    plug: PlugPolicy,
     is_forced: bool,
     /// The first guest of its VM, if that VM can be migrated.
     family: Option<usize>,
@@ -104,7 +104,7 @@ impl Devices {
     }
 
     fn add(&mut self, guest: usize, is_forced: bool, family: Option<usize>, source: Option<usize>) {
-        let plug = if is_forced { Plug::Forced } else { Plug::New };
+        let plug = if is_forced { PlugPolicy::Forced } else { PlugPolicy::New };
         self.all.insert(
             guest,
             Device {
@@ -125,7 +125,7 @@ impl Devices {
 }
 
 fn owner_in(record: &Guests) -> Option<usize> {
-    record.named()?.words.strip_prefix("guest-")?.parse().ok()
+    record.named()?.description.strip_prefix("guest-")?.parse().ok()
 }
 
 /// The platform.
@@ -191,7 +191,7 @@ impl World {
     fn migrate_device(&mut self, source: usize) -> Result<(), Broken> {
         let family = self
             .device_of(source)
-            .filter(|it| it.plug == Plug::Resumed)
+            .filter(|it| it.plug == PlugPolicy::Resumed)
             .and_then(|it| it.family);
         let free = self.free_clients(self.sessions[source].volume);
         if family.is_none()
@@ -241,7 +241,7 @@ impl World {
             .migrations
             .get(&session)
             .is_some_and(|it| it.stop_at <= self.now());
-        (plug == Plug::Resumed && !is_stopped).then(|| {
+        (plug == PlugPolicy::Resumed && !is_stopped).then(|| {
             match self.awaits_memory(session) && plan.kind != OpKind::Other {
                 true => Plan::read(plan.sector / SECTORS_PER_BLOCK as u64, 1),
                 false => plan,
@@ -285,7 +285,7 @@ impl World {
                     self.count_device("device-evicted");
                     self.ask_once(
                         EvictVolume {
-                            volume: Selector::Id(named.volume),
+                            volume: VolumeRef::Id(named.volume),
                             turn,
                         }
                         .into(),
@@ -339,7 +339,7 @@ impl World {
                 return Err(self.broken("a device follows only its own family", words));
             }
             DeviceState::Serving | DeviceState::Following => {
-                device.plug = Plug::Resumed;
+                device.plug = PlugPolicy::Resumed;
                 device.has_followed |= *state == DeviceState::Following;
                 self.wake_guest(
                     Process::Client(self.sessions[session].client),

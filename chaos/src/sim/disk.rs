@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry, DiskOp, DiskToken};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_storage_node::store::Superblock;
@@ -114,7 +114,7 @@ impl Disk {
     }
 
     /// An operation has taken its time. `None` while the device is stuck, or keeps this one back.
-    pub fn complete(&mut self, token: DiskToken) -> Option<DiskDone> {
+    pub fn complete(&mut self, token: DiskToken) -> Option<DiskCompletion> {
         if self.kept_back.contains(&token) {
             self.overdue.push(token);
             return None;

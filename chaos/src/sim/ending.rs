@@ -227,7 +227,7 @@ impl World {
         }
         let is_usable = |node: &u8| {
             let device = state.devices().get(&self.setup.device(*node));
-            let is_well = device.is_some_and(|device| device.state == DeviceState::Active && !device.forgot);
+            let is_well = device.is_some_and(|device| device.state == DeviceState::Active && !device.lost_writes);
             is_well && self.may_hold(state, *node) && !there.contains(node)
         };
         let replicas = usize::from(state.volumes()[&id.volume].replicas);

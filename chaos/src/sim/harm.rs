@@ -27,7 +27,7 @@ impl World {
             };
             let bit = self.faulting.rng.index(BLOCK_BYTES * 8);
             self.note(format_args!("node-{node}: bit {bit} of {at} flips"));
-            self.disks[node].device.rot(at, bit);
+            self.disks[node].device.flip_bit(at, bit);
             self.disks[node].harmed.push(content);
         }
     }

@@ -109,7 +109,7 @@ impl Inspected {
     /// The version up to which it serves snapshots of a group.
     pub fn whole(&self, group: GroupId) -> Version {
         match self {
-            Inspected::Device(opened) => opened.store.whole(group),
+            Inspected::Device(opened) => opened.store.synced_through(group),
             Inspected::Model(kept) => kept.borrow().whole.get(&group).copied().unwrap_or_default(),
         }
     }
@@ -152,7 +152,11 @@ impl Inspected {
                 DamageKind::Checkpoint => false,
                 DamageKind::Count => with_counts,
                 DamageKind::IndexPage => {
-                    let is_meant = |group| damage.words.contains(&format!("group {group} does not fit its table"));
+                    let is_meant = |group| {
+                        damage
+                            .description
+                            .contains(&format!("group {group} does not fit its table"))
+                    };
                     !foreign.iter().any(is_meant)
                 }
                 DamageKind::Lost => !damage.blocks.is_some_and(&may_be_lost),

@@ -22,7 +22,7 @@ use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release,
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::tasks::VolumeViews;
 use cairn_proto::units::ByteSize;
-use cairn_storage_node::host::Remote;
+use cairn_storage_node::host::RemotePeer;
 use cairn_testkit::rng::Rng;
 
 use super::actors::node_at;
@@ -141,7 +141,10 @@ impl Signer {
     /// The descriptor of a volume.
     pub fn descriptor(&self, id: VolumeId, volume: &Volume, of: ClusterIncarnation) -> Descriptor {
         let mut signed = self.descriptors.borrow_mut();
-        if signed.get(&id).is_none_or(|last| last.age() != (of, volume.revision)) {
+        if signed
+            .get(&id)
+            .is_none_or(|last| last.order_key() != (of, volume.revision))
+        {
             signed.insert(id, volume.descriptor(id, &self.root, self.cluster, of));
         }
         signed[&id].clone()
@@ -167,14 +170,14 @@ impl Signer {
 }
 
 /// What a handshake would tell a device of this process. A repair worker has the key of its node.
-pub fn remote(process: Process) -> Remote {
+pub fn remote(process: Process) -> RemotePeer {
     let owner = match process {
         Process::RepairWorker(index) => Process::Node(index),
         other => other,
     };
     let mut key = [0; 32];
     key[..8].copy_from_slice(&owner.number().to_le_bytes());
-    Remote {
+    RemotePeer {
         address: Ipv4Addr::from(process.number() as u32).into(),
         key: Fingerprint(key),
         is_node: matches!(owner, Process::Node(_)),
@@ -183,7 +186,7 @@ pub fn remote(process: Process) -> Remote {
 
 /// A member of the cluster who tries the capability of another one, and its messages. The device must refuse the last
 /// message. `attempt` chooses among the ways to try.
-pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (Remote, Vec<Message>) {
+pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (RemotePeer, Vec<Message>) {
     let hello = |shown| hello(cluster, device, shown);
     let holder = Holder {
         volume: capability.volume,

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
+use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_storage_node::host::{HeldReplica, Membership, ReplicaStore};
-use cairn_storage_node::store::api::{DamagedBlock, Note, ScrubState, Subject, WriteContent};
+use cairn_storage_node::store::api::{DamagedBlock, Note, NoteSubject, ScrubState, WriteContent};
 use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
 use cairn_testkit::rng::Rng;
 
@@ -31,7 +31,7 @@ const LANES: usize = 2;
 pub struct Kept {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Membership>,
-    notes: BTreeMap<Subject, Note>,
+    notes: BTreeMap<NoteSubject, Note>,
     tables: BTreeMap<VolumeId, StampedTable>,
     pub(super) whole: BTreeMap<GroupId, Version>,
     /// Each block in the view where it was born.
@@ -146,11 +146,11 @@ impl Kept {
                 let sealed = self.seals.entry(volume).or_default();
                 *sealed = generation.max(*sealed);
             }
-            StoreRequest::ForgetSeal { volume } => {
+            StoreRequest::RemoveSeal { volume } => {
                 if self.replicas.keys().all(|group| group.volume != volume) {
                     self.seals.remove(&volume);
                     self.tables.remove(&volume);
-                    self.notes.remove(&Subject::Volume(volume));
+                    self.notes.remove(&NoteSubject::Volume(volume));
                 }
             }
             StoreRequest::CreateReplica {
@@ -159,11 +159,11 @@ impl Kept {
                 epoch,
                 config,
             } => self.join(group, Membership { role, epoch }, config),
-            StoreRequest::KeepNote { subject, note } => self.keep(subject, note),
+            StoreRequest::PutNote { subject, note } => self.keep(subject, note),
             StoreRequest::DropReplica { group, .. } => {
                 self.replicas.remove(&group);
                 self.whole.remove(&group);
-                self.notes.remove(&Subject::Group(group));
+                self.notes.remove(&NoteSubject::Group(group));
                 self.blocks.retain(|place, _| place.0 != group);
             }
             StoreRequest::Write {
@@ -184,7 +184,7 @@ impl Kept {
                         WriteContent::Discard => (Content::Absent, Bytes::new()),
                     };
                     let place = (group, range.chunk(), layer, range.start() + i);
-                    self.put(place, BlockState { content, version }, bytes, Apply::IfNewer);
+                    self.put(place, BlockState { content, version }, bytes, ApplyMode::IfNewer);
                 }
             }
             StoreRequest::Copy {
@@ -223,8 +223,11 @@ impl Kept {
                     self.put((group, range.chunk(), layer, at), state, Bytes::new(), apply);
                 }
             }
-            StoreRequest::Views {
-                volume, table, whole, ..
+            StoreRequest::SetViews {
+                volume,
+                table,
+                synced_through: whole,
+                ..
             } => self.set_views(volume, table, &whole),
             StoreRequest::RaiseFloor {
                 group,
@@ -263,7 +266,7 @@ impl Kept {
             let is_gone = |place: &Place| place.0.volume == volume && table.view(place.2).is_none();
             for place in self.blocks.keys().copied().filter(is_gone).collect::<Vec<_>>() {
                 if let (Some((state, bytes)), Some(heir)) = (self.blocks.remove(&place), table.view_of_layer(place.2)) {
-                    self.put((place.0, place.1, heir, place.3), state, bytes, Apply::IfNewer);
+                    self.put((place.0, place.1, heir, place.3), state, bytes, ApplyMode::IfNewer);
                 }
             }
         }
@@ -330,14 +333,17 @@ impl Kept {
     }
 
     fn join(&mut self, group: GroupId, new: Membership, config: Note) {
-        let held = self.notes.get(&Subject::Group(group)).zip(self.replicas.get(&group));
+        let held = self
+            .notes
+            .get(&NoteSubject::Group(group))
+            .zip(self.replicas.get(&group));
         if held.is_none_or(|(note, held)| (note.incarnation, held.epoch) <= (config.incarnation, new.epoch)) {
             self.replicas.insert(group, new);
-            self.notes.insert(Subject::Group(group), config);
+            self.notes.insert(NoteSubject::Group(group), config);
         }
     }
 
-    fn keep(&mut self, subject: Subject, note: Note) {
+    fn keep(&mut self, subject: NoteSubject, note: Note) {
         if self.notes.get(&subject).is_none_or(|held| !note.is_older_than(held)) {
             self.notes.insert(subject, note);
         }
@@ -347,7 +353,7 @@ impl Kept {
     fn has_no_room(&self, request: &StoreRequest) -> bool {
         let (group, layer, range) = match request {
             StoreRequest::Write {
-                content: WriteContent::Data { .. }, puts_back: false,
+                content: WriteContent::Data { .. }, is_undo: false,
                 group,
                 layer,
                 range,
@@ -358,7 +364,7 @@ impl Kept {
                 group,
                 layer,
                 range,
-                apply: Apply::Resync(_),
+                apply: ApplyMode::Resync(_),
                 ..
             } => (*group, *layer, *range),
             _ => return false,
@@ -374,7 +380,7 @@ impl Kept {
         self.is_full && (range.start()..range.end()).zip(0..).any(is_new)
     }
 
-    fn put(&mut self, place: Place, state: BlockState, bytes: Bytes, apply: Apply) {
+    fn put(&mut self, place: Place, state: BlockState, bytes: Bytes, apply: ApplyMode) {
         let held = self.blocks.get(&place).map_or(BlockState::ABSENT, |(state, _)| *state);
         if apply.copies(&held, &state) {
             match state.version {
@@ -522,7 +528,7 @@ impl ReplicaStore for ModelStore {
         }
     }
 
-    fn disk_done(&mut self, _now: Time, done: DiskDone) {
+    fn disk_done(&mut self, _now: Time, done: DiskCompletion) {
         if let Some((ticket, request)) = self.reads.remove(&done.token) {
             let reply = self.kept.borrow().look(&request);
             self.reply(ticket, reply);
@@ -568,7 +574,7 @@ impl ReplicaStore for ModelStore {
         kept.replicas.iter().map(held).collect()
     }
 
-    fn note(&self, subject: Subject) -> Option<Note> {
+    fn note(&self, subject: NoteSubject) -> Option<Note> {
         self.kept.borrow().notes.get(&subject).cloned()
     }
 
@@ -576,11 +582,11 @@ impl ReplicaStore for ModelStore {
         self.kept.borrow().tables.get(&volume).cloned()
     }
 
-    fn whole(&self, group: GroupId) -> Version {
+    fn synced_through(&self, group: GroupId) -> Version {
         self.kept.borrow().whole.get(&group).copied().unwrap_or_default()
     }
 
-    fn pages_left(&self, _volume: VolumeId) -> bool {
+    fn has_leftover_pages(&self, _volume: VolumeId) -> bool {
         false
     }
 
@@ -624,7 +630,7 @@ impl ReplicaStore for ModelStore {
         0
     }
 
-    fn mended_blocks(&self) -> u64 {
+    fn repaired_blocks(&self) -> u64 {
         0
     }
 

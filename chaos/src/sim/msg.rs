@@ -29,7 +29,7 @@ pub enum Msg {
     /// The leader's task for one run of a client.
     Task(ClientId, tasks::Task),
     /// The holder's answer.
-    TaskAnswer(tasks::TaskAnswer),
+    TaskAnswer(tasks::TaskResponse),
     /// A question to a metadata server.
     Call {
         /// Pairs the answer with it; unique for its sender.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::state::command::{Selector, SetVolumeLimits};
+use cairn_meta::state::command::{SetVolumeLimits, VolumeRef};
 use cairn_proto::qos::{Qos, Rate, Rates, Share};
 use cairn_testkit::rng::Rng;
 
@@ -88,7 +88,7 @@ impl World {
     fn limit(&mut self, volume: usize, own: Qos) -> Result<(), Broken> {
         *self.faulting.counts.entry("limited").or_default() += 1;
         let command = SetVolumeLimits {
-            volume: Selector::Id(self.volumes[volume].created.id),
+            volume: VolumeRef::Id(self.volumes[volume].created.id),
             own,
         };
         self.deliver(

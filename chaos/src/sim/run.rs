@@ -435,7 +435,7 @@ impl World {
                     self.volumes[session.volume].created.id == id && session.generation == Some(origin.generation);
                 is_holder && session.phase == SessionPhase::Open
             });
-            origin.holder.is_some() && origin.history.is_untold() && !lives
+            origin.holder.is_some() && origin.history.is_table_pending() && !lives
         })
     }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
-use cairn_client::volume::limits::AheadLimits;
+use cairn_client::volume::limits::ReadAheadLimits;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
 use cairn_meta::state::model::{Member, Spread};
-use cairn_meta::state::recovery::Restart;
+use cairn_meta::state::recovery::RecoveryParams;
 use cairn_meta::state::{Refusal, State};
 use cairn_proto::capability::ClusterKey;
 use cairn_proto::checksum::ChecksumAlgorithm;
@@ -341,7 +341,7 @@ impl Setup {
         incarnation: ClusterIncarnation,
         time_ms: u64,
     ) -> Result<IncarnationCard, Refusal> {
-        let restart = Restart {
+        let restart = RecoveryParams {
             cluster: self.cluster,
             incarnation,
             members: (1..=u64::from(self.metas)).map(|id| (id, member(id))).collect(),
@@ -455,7 +455,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.source_timeout = replication.eject_after / 2;
         replication.rejoin_min = Duration::from_millis(rng.within(100, 1000));
         replication.rejoin_max = Duration::from_secs(rng.within(1, 8));
-        replication.well_after = Duration::from_millis(rng.within(100, 1000));
+        replication.healthy_after = Duration::from_millis(rng.within(100, 1000));
     }
     // Comparisons of small volumes are short. Half of the seeds serve guests early all the same.
     if Rng::stream(options.seed, "early").permille(500) {
@@ -478,7 +478,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     // Regions have some dozen blocks, so windows have few.
     if options.volumes.iter().any(|volume| volume.scan_permille > 0) {
         let mut rng = Rng::stream(options.seed, "read-ahead");
-        limits.volume.ahead = AheadLimits {
+        limits.volume.ahead = ReadAheadLimits {
             window_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10]),
             bytes_max: *rng.pick(&[32 << 10, 128 << 10]),
             ending_bytes: *rng.pick(&[12 << 10, 64 << 10]),

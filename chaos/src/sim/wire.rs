@@ -1,6 +1,6 @@
 //! Encodes and decodes simulated frames with the production codec, and can flip a bit in transit.
 
-use cairn_proto::buffer::{BlockBuf, joined};
+use cairn_proto::buffer::{BlockBuf, concat};
 use cairn_proto::frame::{EncodedFrame, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
@@ -25,7 +25,7 @@ pub fn decode(frame: &EncodedFrame) -> Result<Envelope, FrameError> {
         .expect("a frame has a header");
     let header = FrameHeader::decode(start)?;
     let control_end = FRAME_HEADER_BYTES + header.control_bytes as usize;
-    let data = joined(&frame.data);
+    let data = concat(&frame.data);
     if control_end != frame.head.len() || data.len() != header.data_bytes as usize {
         // Only a flipped bit in a length leads here. On a socket the reader would take the bytes that follow for the
         // missing ones and then find that the CRC does not match.
@@ -45,7 +45,7 @@ pub fn flip_bit(frame: &EncodedFrame, draw: u64) -> EncodedFrame {
         head[byte] ^= mask;
         frame.head = head.into();
     } else {
-        let mut data = BlockBuf::copied_from(&joined(&frame.data));
+        let mut data = BlockBuf::copied_from(&concat(&frame.data));
         data[byte - frame.head.len()] ^= mask;
         frame.data = [data.freeze()].into();
     }

@@ -14,7 +14,7 @@ use cairn_proto::keys::{ClusterKey, Fingerprint, SecretKey};
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
-use cairn_proto::replication::{GroupConfig, Move, Origin};
+use cairn_proto::replication::{GroupConfig, Move, Provenance};
 use cairn_proto::signed::TableProof;
 use cairn_proto::tasks::VolumeViews;
 use cairn_proto::units::BlockRange;
@@ -100,7 +100,7 @@ fn config(group: GroupId) -> GroupConfig {
             from: device(1),
             to: device(2),
         }),
-        origin: Origin {
+        origin: Provenance {
             incarnation: ClusterIncarnation(5),
             found: Epoch(6),
             loss_accepted: true,
@@ -200,7 +200,7 @@ fn of_writes(holder: Holder, range: BlockRange, version: Version) -> Vec<Message
             version,
             stable: Version::ZERO,
             data,
-            puts_back: false,
+            is_undo: false,
         })
     };
     vec![
@@ -241,7 +241,7 @@ fn of_writes(holder: Holder, range: BlockRange, version: Version) -> Vec<Message
             group,
             layer,
             range,
-            why: CopySource::Resync,
+            source: CopySource::Resync,
             from: card().into(),
             recovered: CommitSeq(1),
             commit: CommitSeq(2),
@@ -267,9 +267,9 @@ fn of_reads(holder: Holder, range: BlockRange, version: Version) -> Vec<Message>
             group,
             layer,
             range,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         }),
-        Message::ReadAnswer(ReadAnswer {
+        Message::ReadAnswer(ReadResponse {
             commit: CommitSeq(1),
             queue_us: 2,
             read_us: 3,
@@ -308,7 +308,7 @@ fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
         table: table(),
         last_number: Layer(6),
         extent_bytes: 0,
-        is_untold: false,
+        needs_distribution: false,
         rewritten: Generation::NONE,
         proof: Box::new(TableProof {
             last_number: Layer(6),
@@ -323,7 +323,7 @@ fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
             holder,
             number: TableNumber(2),
             table: table(),
-            whole: vec![(group, cut)],
+            synced_through: vec![(group, cut)],
             wants_checkpoint: true,
         }),
         Message::Viewed(Viewed {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::rustls::{ClientConnection, StreamOwned};
-use cairn_trust::tls::{Expect, client_config, distrust_in, server_name};
-use cairn_trust::{Distrust, Identity};
+use cairn_trust::tls::{ServerIdentity, client_config, server_name, trust_error_in};
+use cairn_trust::{Identity, TrustError};
 
 /// A blocking client TLS connection whose handshake is complete.
 pub type TlsStream = StreamOwned<ClientConnection, TcpStream>;
@@ -28,8 +28,8 @@ pub fn connect(me: &Identity, address: SocketAddr, keys: &[Fingerprint], bound: 
 /// The key that the server at this address shows. `None` if it does not speak TLS as a member of the cluster.
 pub fn key_at(me: &Identity, address: SocketAddr, bound: Duration) -> Option<Fingerprint> {
     let error = connect(me, address, &[], bound).err()?;
-    match distrust_in(error.get_ref()?.downcast_ref()?)? {
-        Distrust::WrongServer(_, key) => Some(*key),
+    match trust_error_in(error.get_ref()?.downcast_ref()?)? {
+        TrustError::WrongServer(_, key) => Some(*key),
         _ => None,
     }
 }
@@ -42,6 +42,6 @@ pub fn client_hello(me: &Identity) -> Vec<u8> {
 }
 
 fn session(me: &Identity, keys: &[Fingerprint]) -> ClientConnection {
-    let config = client_config(me, &me.key(), Expect::Keys(keys.to_vec()));
+    let config = client_config(me, &me.key(), ServerIdentity::Keys(keys.to_vec()));
     ClientConnection::new(Arc::new(config), server_name()).expect("the settings of TLS are valid")
 }

@@ -8,7 +8,6 @@ use blkio::{Blkio, Blkioq, MemoryRegion, ReqFlags};
 
 /// Type of a vhost-user-blk request. The data of a read or write is in the buffer of the request's slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "the names say it")]
 pub enum Request {
     Read,
     Write,

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_runs_a_node_and_old_or_shortened_words_are_refused() {
+    fn serve_runs_a_node_and_old_or_abbreviated_commands_are_refused() {
         let Command::Serve(ServeCommand::Node(node)) = parse("cairn serve node --device a --device b").command else {
             panic!("not node")
         };

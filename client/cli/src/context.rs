@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use cairn_api::MetaClient;
 use cairn_cli::config::Config;
-use cairn_ops::{Failure, Kind, Ops};
+use cairn_ops::{Failure, FailureKind, Ops};
 use cairn_trust::secret_file::SecretError;
-use cairn_trust::{Credential, Distrust, Role};
+use cairn_trust::{Credential, Role, TrustError};
 
 use crate::args::Global;
 use crate::limits::META_DEADLINE;
@@ -72,7 +72,7 @@ pub(crate) fn credential_path(global: &Global, config: &Config) -> Option<PathBu
 
 /// A loaded credential together with the path of its file.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct LoadedCredential {
     pub(crate) path: PathBuf,
     /// The loaded credential. Its metadata server addresses are overridden by `--meta` or the configuration, if either
     /// lists any.
@@ -84,7 +84,7 @@ pub(crate) struct Found {
 
 /// Locates and loads the credential file, and applies any override of the metadata server addresses. Fails if no
 /// address is known.
-pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Failure> {
+pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCredential, Failure> {
     let (path, mut credential) = match credential_path(global, config) {
         Some(path) => (path.clone(), Credential::load(path)?),
         None => {
@@ -92,22 +92,22 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Fail
             first_readable(own.as_deref().into_iter().chain(HOST_CREDENTIALS.map(Path::new)))?
         }
     };
-    let told = [&global.meta, &config.cluster.meta]
+    let overrides = [&global.meta, &config.cluster.meta]
         .into_iter()
-        .find(|told| !told.is_empty());
-    if let Some(told) = told {
-        credential.meta.clone_from(told);
+        .find(|overrides| !overrides.is_empty());
+    if let Some(overrides) = overrides {
+        credential.meta.clone_from(overrides);
     } else if let Some(dir) = &config.cluster.state_dir {
-        crate::members::recall(dir, &mut credential);
+        crate::members::load_cached(dir, &mut credential);
     }
     if credential.meta.is_empty() {
         return Err(Failure::usage(format!("{} names no metadata server", path.display()))
             .hint("Write `meta = [\"HOST:PORT\"]` there, or say --meta HOST:PORT,..."));
     }
-    Ok(Found {
+    Ok(LoadedCredential {
         path,
         credential,
-        has_own_addresses: told.is_none() && config.cluster.state_dir.is_none(),
+        has_own_addresses: overrides.is_none() && config.cluster.state_dir.is_none(),
     })
 }
 
@@ -118,14 +118,14 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
             loaded => return Ok((path.to_path_buf(), loaded?)),
         }
     }
-    Err(Failure::new(Kind::Denied, Distrust::NoCertificate.to_string())
+    Err(Failure::new(FailureKind::Denied, TrustError::NoCertificate.to_string())
         .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` creates one."))
 }
 
 /// Creates a metadata client for an administration command. If `credential` contains the cluster key, the client
 /// authenticates with a self-issued operator certificate.
 pub(crate) fn client_of(credential: &Credential) -> MetaClient {
-    MetaClient::of(credential.self_made(Role::Operator).as_ref().unwrap_or(credential))
+    MetaClient::of(credential.self_issued(Role::Operator).as_ref().unwrap_or(credential))
 }
 
 /// Creates a metadata client for the cluster selected by the global options, with `META_DEADLINE` as its request
@@ -144,10 +144,10 @@ pub(crate) fn ops(global: &Global) -> Result<Ops, Failure> {
         meta: client_of(&credential).with_deadline(META_DEADLINE),
         // A metadata host's own credential may lack a role that can attach volumes, so use a self-issued operator
         // certificate if possible.
-        credential: credential.self_made(Role::Operator).unwrap_or(credential),
+        credential: credential.self_issued(Role::Operator).unwrap_or(credential),
         keys: config.keks(),
         host: crate::serve::host_name(),
-        observer: std::sync::Arc::new(crate::commands::progress::Terminal),
+        observer: std::sync::Arc::new(crate::commands::progress::TerminalProgress),
     })
 }
 
@@ -186,6 +186,6 @@ pub(crate) mod tests {
         let paths = ["missing", "configured", "flag"].map(|name| dir.path().join(name));
         let first = |count| first_readable(paths.iter().map(PathBuf::as_path).take(count));
         assert_eq!(first(3).unwrap().1.name, "configured");
-        assert_eq!(first(1).unwrap_err().kind, Kind::Denied);
+        assert_eq!(first(1).unwrap_err().kind, FailureKind::Denied);
     }
 }

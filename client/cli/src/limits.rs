@@ -52,7 +52,7 @@ pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
 pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
 /// Polling interval of commands that wait for the cluster, such as `cairn status --check`, `cairn device locate` and
 /// `cairn setup`.
-pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Lowest nonzero rate allowed for scrubbing and compaction, in bytes per second. A rate of 0 disables the work.
 pub(crate) const RATE_MIN: ByteSize = ByteSize(64 << 10);
 /// Maximum allowed value of `scrub_interval`, the time between two scrubs of a device.
@@ -115,7 +115,7 @@ pub(crate) const START_BOUND: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that `cairn meta recover` waits for each old metadata server when checking whether the cluster still has a
 /// leader.
-pub(crate) const RECOVERY_ASK_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const RECOVERY_QUERY_DEADLINE: Duration = Duration::from_secs(2);
 /// Interval between polls of a metadata recovery's status.
 pub(crate) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time to wait for a metadata server that is busy processing all volumes of a recovery.

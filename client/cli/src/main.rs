@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     // On a usage error, `parse` exits with code 2. The result is leaked because servers need their flags again on every
     // SIGHUP.
     let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
-    hide_memory();
+    disable_core_dumps();
     let program = cairn_api::Program {
         version: VERSION,
         diagnostics: serve::diagnostics::Diagnostics::collect,
@@ -52,11 +52,11 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if cli.global.json {
-                output::say(failure.to_json());
+                output::print_stderr(failure.to_json());
             } else if let Some(journal) = serve::systemd::Journal::connected() {
-                output::say(journal.lines(&failure.to_string()));
+                output::print_stderr(journal.lines(&failure.to_string()));
             } else {
-                output::say(&failure);
+                output::print_stderr(&failure);
             }
             ExitCode::from(failure.kind.exit_code())
         }
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
 
 /// Marks the process as non-dumpable, to keep keys out of core files and away from debuggers run by the same user.
 /// `CAIRN_DUMPABLE=1` disables this.
-fn hide_memory() {
+fn disable_core_dumps() {
     if std::env::var_os("CAIRN_DUMPABLE").is_none_or(|value| value != "1") {
         // This call fails only in a sandbox, in which case the sandbox's policy applies.
         let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
@@ -98,7 +98,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Health(command) => commands::problems::run(global, command),
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
-        Command::Console(args) => serve::console::run_own(global, args),
+        Command::Console(args) => serve::console::run_local(global, args),
         Command::Key(command) => commands::key::run(global, command),
         Command::Store(command) => commands::store::run(global, command),
         Command::SupportBundle(args) => commands::support::run(global, args),

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use cairn_api::MetaClient;
 use cairn_meta::limits::META_MEMBERS_MAX;
-use cairn_trust::{Credential, whole_file};
+use cairn_trust::{Credential, atomic_file};
 use rustix::fs::{Mode, OFlags};
 
 use crate::args::host_port;
@@ -29,20 +29,20 @@ fn read(path: &Path) -> io::Result<String> {
 }
 
 /// Saves the metadata server addresses known to `client` in the `members` file of `service`, if they have changed.
-pub(crate) fn remember(state_dir: &Path, service: &str, client: &MetaClient) -> io::Result<()> {
+pub(crate) fn save(state_dir: &Path, service: &str, client: &MetaClient) -> io::Result<()> {
     let path = state_dir.join(service).join("members");
     let mut addresses = client.endpoints();
     addresses.sort();
     let text = format!("{}\n{}\n", client.identity().cluster(), addresses.join("\n"));
     match read(&path) {
         Ok(old) if old == text => Ok(()),
-        _ => whole_file::write(&path, 0o600, &text),
+        _ => atomic_file::write(&path, 0o600, &text),
     }
 }
 
 /// Adds the cached metadata server addresses from every readable `members` file under `state_dir` to `credential`.
 /// Ignores files of other clusters.
-pub(crate) fn recall(state_dir: &Path, credential: &mut Credential) {
+pub(crate) fn load_cached(state_dir: &Path, credential: &mut Credential) {
     for service in ["meta", "node", "export", "block", "mover"] {
         let text = read(&state_dir.join(service).join("members")).unwrap_or_default();
         let lines = text

@@ -92,7 +92,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes an escaped line to stderr, ignoring write errors.
-pub(crate) fn say(line: impl Display) {
+pub(crate) fn print_stderr(line: impl Display) {
     let _ = writeln!(io::stderr(), "{}", FreeText(&line.to_string()).escaped());
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn print_json<T: Serialize>(value: &T) -> Result<(), Failure> {
 
 /// JSON output that merges an API response (`message`) and extra keys supplied by the command (`more`) into one object.
 #[derive(Serialize)]
-pub(crate) struct With<M> {
+pub(crate) struct MergedJson<M> {
     #[serde(flatten)]
     pub(crate) message: M,
     #[serde(flatten)]
@@ -130,24 +130,24 @@ pub(crate) fn show<T: Serialize>(json: bool, value: &T, text: impl FnOnce() -> S
 
 /// Prompts the user to confirm an irreversible action, unless `yes` (`--yes`) is set. Fails if the user declines or
 /// stdin is not a terminal.
-pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
-    use cairn_ops::Kind;
+pub(crate) fn confirm(prompt: &str, yes: bool) -> Result<(), Failure> {
+    use cairn_ops::FailureKind;
     if yes {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(Kind::Refused, format!("not confirmed: {question}"))
+        return Err(Failure::new(FailureKind::Refused, format!("not confirmed: {prompt}"))
             .hint("There is no terminal to ask on: say --yes if it is meant."));
     }
-    eprint!("{} [y/N] ", FreeText(question).escaped());
-    let mut answer = String::new();
+    eprint!("{} [y/N] ", FreeText(prompt).escaped());
+    let mut reply = String::new();
     io::stdin()
-        .read_line(&mut answer)
+        .read_line(&mut reply)
         .map_err(|error| Failure::failed(format!("can't read the answer: {error}")))?;
-    if matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+    if matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
         Ok(())
     } else {
-        Err(Failure::new(Kind::Refused, "not confirmed: nothing was changed"))
+        Err(Failure::new(FailureKind::Refused, "not confirmed: nothing was changed"))
     }
 }
 

@@ -15,7 +15,7 @@ use cairn_trust::rustls::ServerConfig;
 use maud::html;
 use tokio::time::Instant;
 
-use crate::limits::{ANSWER_TIMEOUT, SESSION_LIFETIME, SESSIONS_MAX};
+use crate::limits::{RESPONSE_TIMEOUT, SESSION_LIFETIME, SESSIONS_MAX};
 use crate::params::Params;
 use crate::{Tls, layout, lock};
 
@@ -86,7 +86,7 @@ impl Auth {
         let scheme = match &self.sign_in {
             SignIn::Once(_) if is_loopback_host(host) => "http",
             SignIn::Once(_) => return Err("this console has no other name: ask for localhost or 127.0.0.1\n"),
-            SignIn::Team(tls, _) if tls.names(host) => "https",
+            SignIn::Team(tls, _) if tls.is_valid_for(host) => "https",
             SignIn::Team(..) => return Err("this console has no other name: ask for one in its certificate\n"),
         };
         match header(request.headers(), "origin") {
@@ -112,7 +112,7 @@ impl Auth {
     fn open_session(&self, shown: &str, from: SocketAddr) -> Response {
         let mut token = lock(&self.token);
         if *token != TokenHash::of(shown.as_bytes()) {
-            return self.ask_for_token(!shown.is_empty());
+            return self.prompt_for_token(!shown.is_empty());
         }
         *token = self.sign_in.next_token(self.address);
         tracing::info!(%from, "a browser has signed in");
@@ -129,7 +129,7 @@ impl Auth {
         ([(SET_COOKIE, cookie)], Redirect::to(&self.base)).into_response()
     }
 
-    fn ask_for_token(&self, was_wrong: bool) -> Response {
+    fn prompt_for_token(&self, was_wrong: bool) -> Response {
         layout::sign_in(html! {
             @if was_wrong { p.banner.bad role="alert" { "This token is not valid." } }
             @if self.is_team() {
@@ -148,7 +148,7 @@ impl Auth {
 }
 
 impl Policy for Auth {
-    const ANSWER_TIMEOUT: Duration = ANSWER_TIMEOUT;
+    const RESPONSE_TIMEOUT: Duration = RESPONSE_TIMEOUT;
 
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         match &self.sign_in {
@@ -158,8 +158,8 @@ impl Policy for Auth {
     }
 
     async fn admit(&self, request: Request, from: SocketAddr) -> Result<Request, Response> {
-        if let Err(words) = self.check_site(&request) {
-            return Err((StatusCode::FORBIDDEN, words).into_response());
+        if let Err(message) = self.check_site(&request) {
+            return Err((StatusCode::FORBIDDEN, message).into_response());
         }
         let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_string();
         if let Some(asset) = layout::asset(&name) {
@@ -177,7 +177,7 @@ impl Policy for Auth {
                 }
                 (Some(_), _) => return Ok(request),
                 // Do not accept the long-lived team token in the URL, where it would end up in the browser's history.
-                (None, _) if self.is_team() => self.ask_for_token(false),
+                (None, _) if self.is_team() => self.prompt_for_token(false),
                 (None, _) => self.open_session(Params::of_query(request.uri()).get("token"), from),
             },
         ))

@@ -1,13 +1,13 @@
-//! The admin API queries that console pages use. Responses go through the shared cache in `source`.
+//! The admin API queries that console pages use. Responses go through the shared cache in `cache`.
 
 use std::collections::BTreeMap;
 
 use cairn_api::admin::*;
 use cairn_api::{ClientError, Code, MetaClient};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 
+use crate::cache::{PageContext, QueryResult};
 use crate::limits::{DEVICE_LOADS_MAX, LISTED_MAX, VOLUMES_MAX};
-use crate::source::{Known, Visit};
 
 /// The fields of a volume that list pages need. Kept instead of the full `Volume` message, which is several times
 /// larger.
@@ -125,110 +125,113 @@ fn selector(volume: &str) -> Option<VolumeSelector> {
     VolumeSelector::name(volume).filter(|_| !volume.is_empty())
 }
 
-/// Runs one `MetaClient` method through the response cache, with `$doing` as the cache key.
-macro_rules! ask {
-    ($visit:ident, $doing:expr, $method:ident($($request:ident)?)) => {
-        $visit.ask($doing, |meta| async move { meta.$method($($request)?).await }).await
+/// Runs one `MetaClient` method through the response cache, with `$operation` as the cache key.
+macro_rules! query {
+    ($visit:ident, $operation:expr, $method:ident($($request:ident)?)) => {
+        $visit.query($operation, |meta| async move { meta.$method($($request)?).await }).await
     };
 }
 
 fn denied() -> Failure {
-    Failure::new(Kind::Denied, "the roles of this console's credential do not allow this")
+    Failure::new(
+        FailureKind::Denied,
+        "the roles of this console's credential do not allow this",
+    )
 }
 
-impl Visit<'_> {
+impl PageContext<'_> {
     /// Fails locally if the credential's roles do not allow the admin API `call`. This avoids a denied request on every
     /// 2 s page refresh, which would look like an attack.
-    pub(crate) fn need(&self, call: &str) -> Result<(), Failure> {
-        self.may(call).then_some(()).ok_or_else(denied)
+    pub(crate) fn require(&self, call: &str) -> Result<(), Failure> {
+        self.is_allowed(call).then_some(()).ok_or_else(denied)
     }
 
     pub(crate) fn is_tenant(&self) -> bool {
         !self.console.config.meta.identity().key().claims.tenants.is_empty()
     }
 
-    pub(crate) async fn volumes(&self, prefix: &str) -> Known<Rows> {
-        self.ask(&format!("list the volumes `{prefix}*`"), |meta| {
+    pub(crate) async fn volumes(&self, prefix: &str) -> QueryResult<Rows> {
+        self.query(&format!("list the volumes `{prefix}*`"), |meta| {
             rows(meta, prefix.to_string())
         })
         .await
     }
 
-    pub(crate) async fn volume(&self, name: &str) -> Known<Volume> {
+    pub(crate) async fn volume(&self, name: &str) -> QueryResult<Volume> {
         let request = GetVolumeRequest {
             volume: VolumeSelector::name(name),
             details: true,
         };
-        ask!(self, &format!("look up volume `{name}`"), get_volume(request))
+        query!(self, &format!("look up volume `{name}`"), get_volume(request))
     }
 
-    pub(crate) async fn snapshots(&self, name: &str) -> Known<ListSnapshotsResponse> {
+    pub(crate) async fn snapshots(&self, name: &str) -> QueryResult<ListSnapshotsResponse> {
         let volume = VolumeSelector::name(name);
-        ask!(self, &format!("list the snapshots of `{name}`"), all_snapshots(volume))
+        query!(self, &format!("list the snapshots of `{name}`"), all_snapshots(volume))
     }
 
-    pub(crate) async fn series(&self, volume: &str) -> Known<ListSeriesResponse> {
-        self.need("ListSeries")?;
-        self.ask(&format!("list the last backups {volume}"), |meta| {
+    pub(crate) async fn series(&self, volume: &str) -> QueryResult<ListSeriesResponse> {
+        self.require("ListSeries")?;
+        self.query(&format!("list the last backups {volume}"), |meta| {
             series(meta, selector(volume))
         })
         .await
     }
 
-    pub(crate) async fn stores(&self) -> Known<Stores> {
-        self.need("ListStores")?;
+    pub(crate) async fn stores(&self) -> QueryResult<Stores> {
+        self.require("ListStores")?;
         let request = Default::default();
-        ask!(self, "list the stores", list_stores(request))
+        query!(self, "list the stores", list_stores(request))
     }
 
     /// Returns all unfinished backup jobs if `open` is true, otherwise one page of the most recent jobs.
-    pub(crate) async fn jobs(&self, open: bool) -> Known<ListJobsResponse> {
-        self.need("ListJobs")?;
+    pub(crate) async fn jobs(&self, open: bool) -> QueryResult<ListJobsResponse> {
+        self.require("ListJobs")?;
         let request = Default::default();
         match open {
-            true => ask!(self, "list the open jobs", all_jobs(open)),
-            false => ask!(self, "list the jobs", list_jobs(request)),
+            true => query!(self, "list the open jobs", all_jobs(open)),
+            false => query!(self, "list the jobs", list_jobs(request)),
         }
     }
 
-    pub(crate) async fn trash(&self, after: u64) -> Known<ListTrashResponse> {
+    pub(crate) async fn trash(&self, after: u64) -> QueryResult<ListTrashResponse> {
         let request = ListTrashRequest { after };
-        ask!(self, &format!("list the trash after id {after}"), list_trash(request))
+        query!(self, &format!("list the trash after id {after}"), list_trash(request))
     }
 
-    pub(crate) async fn nodes(&self) -> Known<ListNodesResponse> {
-        self.need("ListNodes")?;
-        ask!(self, "list the nodes", all_nodes())
+    pub(crate) async fn nodes(&self) -> QueryResult<ListNodesResponse> {
+        self.require("ListNodes")?;
+        query!(self, "list the nodes", all_nodes())
     }
 
-    pub(crate) async fn exports(&self) -> Known<ListExportsResponse> {
-        self.need("ListExports")?;
-        ask!(self, "list the exports", all_exports())
+    pub(crate) async fn exports(&self) -> QueryResult<ListExportsResponse> {
+        self.require("ListExports")?;
+        query!(self, "list the exports", all_exports())
     }
 
-    pub(crate) async fn tenants(&self) -> Known<ListTenantsResponse> {
+    pub(crate) async fn tenants(&self) -> QueryResult<ListTenantsResponse> {
         let request = Default::default();
-        ask!(self, "list the tenants", list_tenants(request))
+        query!(self, "list the tenants", list_tenants(request))
     }
 
-    pub(crate) async fn balance(&self) -> Known<Balance> {
-        self.need("GetBalance")?;
+    pub(crate) async fn balance(&self) -> QueryResult<Balance> {
+        self.require("GetBalance")?;
         let request = Default::default();
-        ask!(self, "look at balancing", get_balance(request))
+        query!(self, "look at balancing", get_balance(request))
     }
 
-    pub(crate) async fn events(&self, volume: &str, limit: usize) -> Known<ListEventsResponse> {
+    pub(crate) async fn events(&self, volume: &str, limit: usize) -> QueryResult<ListEventsResponse> {
         let request = ListEventsRequest {
             volume: volume.to_string(),
             limit: limit as u32,
             newest: true,
             ..Default::default()
         };
-        ask!(self, &format!("list {limit} events {volume}"), list_events(request))
+        query!(self, &format!("list {limit} events {volume}"), list_events(request))
     }
 
-    pub(crate) async fn history(&self, volume: &str, device: &str) -> Known<LoadHistory> {
-        self.need("GetLoadHistory")?;
+    pub(crate) async fn history(&self, volume: &str, device: &str) -> QueryResult<LoadHistory> {
+        self.require("GetLoadHistory")?;
         if volume.is_empty() && self.is_tenant() {
             return Err(denied());
         }
@@ -236,46 +239,46 @@ impl Visit<'_> {
             volume: selector(volume),
             device: device.to_string(),
         };
-        ask!(
+        query!(
             self,
             &format!("get the last hour {volume} {device}"),
             get_load_history(request)
         )
     }
 
-    pub(crate) async fn volume_loads(&self, order: LoadOrder, search: &str) -> Known<ListVolumeLoadsResponse> {
-        self.need("ListVolumeLoads")?;
+    pub(crate) async fn volume_loads(&self, order: LoadOrder, search: &str) -> QueryResult<ListVolumeLoadsResponse> {
+        self.require("ListVolumeLoads")?;
         let request = ListVolumeLoadsRequest {
             order: order.into(),
             name_contains: search.to_string(),
             ..Default::default()
         };
-        ask!(
+        query!(
             self,
             &format!("sort the volumes `*{search}*` by {order:?}"),
             list_volume_loads(request)
         )
     }
 
-    pub(crate) async fn device_loads(&self) -> Known<BTreeMap<String, DeviceLoad>> {
-        self.need("ListDeviceLoads")?;
-        self.ask("list the load of devices", device_loads).await
+    pub(crate) async fn device_loads(&self) -> QueryResult<BTreeMap<String, DeviceLoad>> {
+        self.require("ListDeviceLoads")?;
+        self.query("list the load of devices", device_loads).await
     }
 
-    pub(crate) async fn explain_slow(&self, volume: &str) -> Known<SlowExplanation> {
-        self.need("ExplainSlow")?;
+    pub(crate) async fn explain_slow(&self, volume: &str) -> QueryResult<SlowExplanation> {
+        self.require("ExplainSlow")?;
         let request = ExplainSlowRequest {
             volume: selector(volume),
         };
-        ask!(self, &format!("find out what is slow {volume}"), explain_slow(request))
+        query!(self, &format!("find out what is slow {volume}"), explain_slow(request))
     }
 
-    pub(crate) async fn explain_heal(&self, volume: &str) -> Known<ExplainHealResponse> {
-        self.need("ExplainHeal")?;
+    pub(crate) async fn explain_heal(&self, volume: &str) -> QueryResult<ExplainHealResponse> {
+        self.require("ExplainHeal")?;
         let request = ExplainHealRequest {
             volume: selector(volume),
         };
-        ask!(
+        query!(
             self,
             &format!("find out what healing waits for {volume}"),
             explain_heal(request)

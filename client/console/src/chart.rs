@@ -4,7 +4,7 @@ use cairn_api::admin::{IoLoad, LoadHistory, LoadPoint, Stages};
 use cairn_proto::units::utc;
 use maud::{Markup, html};
 
-use crate::source::Known;
+use crate::cache::QueryResult;
 use crate::text;
 
 /// Width and height of a chart's SVG coordinate system.
@@ -50,7 +50,7 @@ fn round_up(value: u64) -> u64 {
 }
 
 /// Renders the IOPS, bandwidth and latency charts for up to one hour of load `history`.
-pub(crate) fn charts(history: &Known<LoadHistory>) -> Markup {
+pub(crate) fn charts(history: &QueryResult<LoadHistory>) -> Markup {
     html! {
         @if let Ok(history) = history { div.charts { @for measure in &MEASURES { (chart(measure, &history.points)) } } }
     }
@@ -81,7 +81,7 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
     let now = values(&last);
     html! { section.card.chart {
         header {
-            div { h2 { (measure.title) } p.figure { (show((measure.value)(text::both(last.read, last.write)))) } }
+            div { h2 { (measure.title) } p.figure { (show((measure.value)(text::combined_load(last.read, last.write)))) } }
             ul.legend { li.read { "read " b { (show(now[0])) } } li.write { "write " b { (show(now[1])) } } }
         }
         div.plot {

@@ -16,7 +16,7 @@ pub(crate) const PAGES: &[(&str, &str)] = pages! {
     "operate": "troubleshooting" "monitoring" "slow" "replace-disk" "add-node" "maintenance" "space" "qos" "tenants";
     "operate": "credentials" "new-root" "lost-metadata" "console";
     "install": "upgrade";
-    "use": "qemu" "snapshots" "offsite" "backup" "encryption";
+    "use": "qemu" "snapshots" "backups" "import-export" "encryption";
     "reference": "devices" "services";
 };
 

@@ -4,11 +4,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{Html, IntoResponse as _, Response};
 use cairn_api::FreeText;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use maud::{DOCTYPE, Markup, html};
 
+use crate::cache::PageContext;
 use crate::limits::LONG_WAIT;
-use crate::source::Visit;
 use crate::{text, widgets};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -51,9 +51,9 @@ impl Page {
 
     pub(crate) fn failed(failure: Failure) -> Page {
         let (code, title) = match failure.kind {
-            Kind::NotFound => (StatusCode::NOT_FOUND, "Not found"),
-            Kind::Denied => (StatusCode::FORBIDDEN, "Not allowed"),
-            Kind::Unreachable => (StatusCode::SERVICE_UNAVAILABLE, "No answer yet"),
+            FailureKind::NotFound => (StatusCode::NOT_FOUND, "Not found"),
+            FailureKind::Denied => (StatusCode::FORBIDDEN, "Not allowed"),
+            FailureKind::Unreachable => (StatusCode::SERVICE_UNAVAILABLE, "No answer yet"),
             _ => (StatusCode::BAD_REQUEST, "Refused"),
         };
         let body = html! { (widgets::heading(title, "", "")) section.card { (widgets::failure(&failure)) } };
@@ -64,16 +64,16 @@ impl Page {
     }
 }
 
-pub(crate) fn render(visit: &Visit<'_>, page: Page) -> Response {
+pub(crate) fn render(visit: &PageContext<'_>, page: Page) -> Response {
     // Do not auto-reload pages with input fields: a reload would discard what the user has typed.
     let reloads = page.is_live && !page.body.0.contains("<input");
     let body = html! { body data-live[page.is_live] {
         a.skip href="#main" { "Skip to the content" }
         (sidebar(visit, &page))
-        main id="main" .stale[visit.away.is_some() && page.is_live] {
+        main id="main" .stale[visit.outage.is_some() && page.is_live] {
             div.banners {
                 p.banner.bad id="lost" role="alert" hidden {}
-                (away(visit))
+                (unreachable_banner(visit))
                 (visit.console.runner.outcome(visit.params.get("done")))
             }
             (page.body)
@@ -82,8 +82,8 @@ pub(crate) fn render(visit: &Visit<'_>, page: Page) -> Response {
     document(page.code, &page.title, reloads, body)
 }
 
-fn away(visit: &Visit<'_>) -> Markup {
-    html! { @if visit.away.as_ref().is_some_and(|it| it.kind != Kind::Denied) {
+fn unreachable_banner(visit: &PageContext<'_>) -> Markup {
+    html! { @if visit.outage.as_ref().is_some_and(|it| it.kind != FailureKind::Denied) {
         div.banner.bad id="away" {
             b { "The metadata servers do not answer. " }
             @if visit.status.is_ok() {
@@ -98,12 +98,12 @@ fn away(visit: &Visit<'_>) -> Markup {
     } }
 }
 
-fn sidebar(visit: &Visit<'_>, page: &Page) -> Markup {
+fn sidebar(visit: &PageContext<'_>, page: &Page) -> Markup {
     let key = visit.console.config.meta.identity().key();
     let problems = visit.status.as_ref().map_or(0, |it| it.problems.len());
     html! { aside.sidebar {
         (brand())
-        nav aria-label="Sections" { @for (name, link, call, icon) in SECTIONS { @if visit.may(call) {
+        nav aria-label="Sections" { @for (name, link, call, icon) in SECTIONS { @if visit.is_allowed(call) {
             a href=(link) aria-current=[(name == page.section).then_some("page")] {
                 svg viewBox="0 0 16 16" aria-hidden="true" { path d=(icon) {} }
                 (name)

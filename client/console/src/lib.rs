@@ -1,6 +1,6 @@
 //! The web console: HTML pages and charts rendered on the server from the admin API.
 //!
-//! Suggested reading order: `DESIGN.md`, `auth` (sign-in and sessions), `source` (cache of admin API responses),
+//! Suggested reading order: `DESIGN.md`, `auth` (sign-in and sessions), `cache` (cache of admin API responses),
 //! `pages`, `actions`.
 //!
 //! Deliberately absent: user accounts, a database, a build step and a browser-side framework.
@@ -9,6 +9,7 @@
 
 mod actions;
 mod auth;
+mod cache;
 mod calls;
 mod chart;
 mod guide;
@@ -16,7 +17,6 @@ mod layout;
 mod limits;
 mod pages;
 mod params;
-mod source;
 mod text;
 mod tls;
 mod widgets;
@@ -32,9 +32,9 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use cache::{PageContext, ResponseCache};
 use cairn_api::MetaClient;
 use params::Params;
-use source::{Source, Visit};
 pub use tls::Tls;
 use tokio::net::TcpListener;
 
@@ -58,7 +58,7 @@ pub struct Config {
 /// State shared by all HTTP requests to the console.
 struct Console {
     config: Config,
-    source: Source,
+    cache: ResponseCache,
     runner: actions::Runner,
 }
 
@@ -71,22 +71,26 @@ pub fn serve(listener: TcpListener, sign_in: SignIn, config: Config) -> impl Fut
     let auth = auth::Auth::new(listener.local_addr().expect("a listener has an address"), sign_in);
     let console = Arc::new(Console {
         config,
-        source: Source::default(),
+        cache: ResponseCache::default(),
         runner: actions::Runner::new(),
     });
-    cairn_http::serve_routes(listener, auth, Router::new().fallback(answer).with_state(console))
+    cairn_http::serve_routes(
+        listener,
+        auth,
+        Router::new().fallback(handle_request).with_state(console),
+    )
 }
 
-async fn answer(State(console): State<Arc<Console>>, request: Request) -> Response {
+async fn handle_request(State(console): State<Arc<Console>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let name = head.uri.path().rsplit('/').next().unwrap_or_default();
     layout::protect(match head.method {
         Method::GET => {
-            let visit = Visit::begin(&console, Params::of_query(&head.uri)).await;
+            let visit = PageContext::begin(&console, Params::of_query(&head.uri)).await;
             layout::render(&visit, pages::get(name, &visit).await)
         }
         Method::POST if name == "do" => {
-            let visit = Visit::begin(&console, Params::of_form(body).await).await;
+            let visit = PageContext::begin(&console, Params::of_form(body).await).await;
             actions::submit(&visit).await
         }
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),

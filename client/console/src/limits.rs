@@ -8,7 +8,7 @@ pub(crate) const SESSIONS_MAX: usize = 256;
 /// Time after which a browser session expires.
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum duration of an HTTP request, until the browser has read the response.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum run time of the `cairn` command behind a console action.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum number of action commands that run concurrently. This leaves the HTTP server's remaining request slots free
@@ -20,7 +20,7 @@ pub(crate) const OUTCOMES_MAX: usize = 16;
 pub(crate) const OUTCOME_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Maximum number of admin API responses in the console's cache.
-pub(crate) const ANSWERS_MAX: usize = 256;
+pub(crate) const CACHED_RESPONSES_MAX: usize = 256;
 /// Minimum time for which a cached admin API response is reused before the query is repeated.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
 /// A query is not repeated until this multiple of its last response time has passed. This limits the load that the
@@ -49,4 +49,4 @@ pub(crate) const TILES_MAX: usize = 240;
 /// Maximum number of devices for which the device grid uses large tiles. With more, it uses small tiles.
 pub(crate) const LARGE_TILES_MAX: usize = 48;
 
-const _: () = assert!(COMMAND_TIMEOUT.as_secs() + 2 * LONG_WAIT.as_secs() < ANSWER_TIMEOUT.as_secs());
+const _: () = assert!(COMMAND_TIMEOUT.as_secs() + 2 * LONG_WAIT.as_secs() < RESPONSE_TIMEOUT.as_secs());

@@ -63,8 +63,8 @@ pub(crate) fn relative(unix_ms: u64) -> String {
     }
 }
 
-pub(crate) fn percent(part: u64, whole: u64) -> u64 {
-    (u128::from(part) * 100).checked_div(u128::from(whole)).unwrap_or(0) as u64
+pub(crate) fn percent(part: u64, total: u64) -> u64 {
+    (u128::from(part) * 100).checked_div(u128::from(total)).unwrap_or(0) as u64
 }
 
 pub(crate) fn limits(limits: Option<Limits>) -> String {
@@ -73,7 +73,7 @@ pub(crate) fn limits(limits: Option<Limits>) -> String {
 
 /// Combines read and write load: sums IOPS and bandwidth, and weights the mean latency by IOPS. Percentiles are left
 /// at 0.
-pub(crate) fn both(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
+pub(crate) fn combined_load(read: Option<IoLoad>, write: Option<IoLoad>) -> IoLoad {
     let read = read.unwrap_or_default();
     let write = write.unwrap_or_default();
     let iops = read.iops.saturating_add(write.iops);

@@ -53,7 +53,7 @@ impl Tls {
     }
 
     /// Returns whether the certificate is valid for `host`, the value of an HTTP `Host` header. Any port is ignored.
-    pub(crate) fn names(&self, host: &str) -> bool {
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
         let with_port = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
         let name = with_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']);
         match (

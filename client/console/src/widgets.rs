@@ -45,12 +45,12 @@ pub(crate) fn prose(message: &str) -> Markup {
 }
 
 pub(crate) fn failure(failure: &Failure) -> Markup {
-    html! { div.empty { p { (prose(&failure.what)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
+    html! { div.empty { p { (prose(&failure.message)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
 }
 
-/// Renders a coloured status badge with the text `words`. `tone` is `good`, `warn`, `bad` or `calm`.
-pub(crate) fn badge(tone: &str, words: &str) -> Markup {
-    html! { span class={ "badge " (tone) } { (words) } }
+/// Renders a coloured status badge with the text `text`. `tone` is `good`, `warn`, `bad` or `calm`.
+pub(crate) fn badge(tone: &str, text: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (text) } }
 }
 
 /// Returns the lowercase name of an enum variant. Intended for single-word variant names.

@@ -4,5 +4,5 @@
 mod wrap;
 mod xts;
 
-pub use wrap::{Kek, Owner, TICKET_BYTES_MAX, Wrapping};
+pub use wrap::{Kek, KeyOwner, TICKET_BYTES_MAX, WrappedKey};
 pub use xts::VolumeKey;

@@ -56,14 +56,14 @@ impl fmt::Debug for Kek {
 
 /// Identity of the volume that a wrapped key is bound to. Unwrapping fails for any other volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Owner {
+pub struct KeyOwner {
     /// Id of the cluster that contains the volume.
     pub cluster: ClusterId,
     /// Id of the volume within its cluster.
     pub volume: VolumeId,
 }
 
-impl Owner {
+impl KeyOwner {
     fn additional_data(&self, ticket: &str) -> Aad<Vec<u8>> {
         Aad::from([LABEL, &self.cluster.0, &self.volume.0.to_le_bytes(), ticket.as_bytes()].concat())
     }
@@ -71,18 +71,18 @@ impl Owner {
 
 /// A volume's key, encrypted under a key-encryption key (KEK). This value does not have to be kept secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wrapping {
+pub struct WrappedKey {
     nonce: [u8; NONCE_LEN],
     sealed: [u8; SEALED_BYTES],
     ticket: String,
 }
 
-impl Wrapping {
+impl WrappedKey {
     /// Encrypts `key` under `kek` and binds it to `owner`. `nonce` must be random.
     ///
     /// # Panics
     /// The ticket is longer than [`TICKET_BYTES_MAX`].
-    pub fn new(key: &VolumeKey, owner: Owner, kek: &Kek, ticket: String, nonce: [u8; NONCE_LEN]) -> Wrapping {
+    pub fn new(key: &VolumeKey, owner: KeyOwner, kek: &Kek, ticket: String, nonce: [u8; NONCE_LEN]) -> WrappedKey {
         assert!(ticket.len() <= TICKET_BYTES_MAX, "a ticket of {} bytes", ticket.len());
         let mut sealed = [0; SEALED_BYTES];
         let (body, end) = sealed.split_at_mut(VolumeKey::BYTES);
@@ -92,7 +92,7 @@ impl Wrapping {
             .cipher()
             .seal_in_place_separate_tag(unique, owner.additional_data(&ticket), body);
         end.copy_from_slice(tag.expect("GCM takes 64 bytes").as_ref());
-        Wrapping { nonce, sealed, ticket }
+        WrappedKey { nonce, sealed, ticket }
     }
 
     /// Returns the text from which the external key command derives the KEK. Empty if no key command was used.
@@ -101,7 +101,7 @@ impl Wrapping {
     }
 
     /// Decrypts the volume key. Returns `None` if `kek` or `owner` is wrong, or if the wrapped key was tampered with.
-    pub fn open(&self, owner: Owner, kek: &Kek) -> Option<VolumeKey> {
+    pub fn open(&self, owner: KeyOwner, kek: &Kek) -> Option<VolumeKey> {
         let mut sealed = Zeroizing::new(self.sealed);
         let nonce = Nonce::assume_unique_for_key(self.nonce);
         let data = owner.additional_data(&self.ticket);
@@ -115,14 +115,14 @@ impl Wrapping {
     }
 
     /// Parses bytes written by [`encode`](Self::encode). Returns `None` if they are malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Wrapping> {
+    pub fn decode(bytes: &[u8]) -> Option<WrappedKey> {
         let (&nonce, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
         let (&sealed, ticket) = rest.split_first_chunk()?;
         let ticket = str::from_utf8(ticket)
             .ok()
             .filter(|ticket| ticket.len() <= TICKET_BYTES_MAX)?
             .to_string();
-        Some(Wrapping { nonce, sealed, ticket })
+        Some(WrappedKey { nonce, sealed, ticket })
     }
 }
 
@@ -130,8 +130,8 @@ impl Wrapping {
 mod tests {
     use super::*;
 
-    fn owner(cluster: u8, volume: u64) -> Owner {
-        Owner {
+    fn owner(cluster: u8, volume: u64) -> KeyOwner {
+        KeyOwner {
             cluster: ClusterId([cluster; 16]),
             volume: VolumeId(volume),
         }
@@ -141,8 +141,8 @@ mod tests {
     fn a_wrapping_opens_only_unchanged_with_its_kek_and_for_its_volume() {
         let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
         let kek = Kek([1; 32].into());
-        let bytes = Wrapping::new(&key, owner(2, 3), &kek, "ticket".into(), [4; 12]).encode();
-        let open = |bytes: &[u8], owner, kek| Wrapping::decode(bytes)?.open(owner, kek);
+        let bytes = WrappedKey::new(&key, owner(2, 3), &kek, "ticket".into(), [4; 12]).encode();
+        let open = |bytes: &[u8], owner, kek| WrappedKey::decode(bytes)?.open(owner, kek);
         assert_eq!(open(&bytes, owner(2, 3), &kek).unwrap().bytes(), key.bytes());
         let other = Kek([9; 32].into());
         for (owner, kek) in [(owner(9, 3), &kek), (owner(2, 9), &kek), (owner(2, 3), &other)] {

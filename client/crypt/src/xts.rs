@@ -16,9 +16,9 @@ const REDUCTION: u128 = 0x87;
 /// The data encryption key of one volume. Copies made with `clone` share the key material, which is wiped when the last
 /// copy is dropped. Equality is by identity: only such copies compare equal.
 #[derive(Clone)]
-pub struct VolumeKey(Arc<Expanded>);
+pub struct VolumeKey(Arc<ExpandedKey>);
 
-struct Expanded {
+struct ExpandedKey {
     bytes: Zeroizing<[u8; VolumeKey::BYTES]>,
     data: Aes256,
     tweak: Aes256Enc,
@@ -31,7 +31,7 @@ impl VolumeKey {
     /// Creates a key from `bytes`, which must be random.
     pub fn new(bytes: &[u8; VolumeKey::BYTES]) -> VolumeKey {
         let (halves, _) = bytes.as_chunks::<32>();
-        VolumeKey(Arc::new(Expanded {
+        VolumeKey(Arc::new(ExpandedKey {
             bytes: Zeroizing::new(*bytes),
             data: Aes256::new((&halves[0]).into()),
             tweak: Aes256Enc::new((&halves[1]).into()),
@@ -44,12 +44,14 @@ impl VolumeKey {
 
     /// Encrypts one block into `out`. `number` is the block's index in its volume and serves as the XTS tweak.
     pub fn encrypt(&self, number: u64, plain: &[u8; BLOCK_BYTES], out: &mut [u8; BLOCK_BYTES]) {
-        self.xts(number, plain, out, |words| self.0.data.encrypt_blocks(words));
+        self.xts(number, plain, out, |aes_blocks| self.0.data.encrypt_blocks(aes_blocks));
     }
 
     /// Decrypts the block with index `number` into `out`. A wrong key or index is not detected and yields garbage.
     pub fn decrypt(&self, number: u64, encrypted: &[u8; BLOCK_BYTES], out: &mut [u8; BLOCK_BYTES]) {
-        self.xts(number, encrypted, out, |words| self.0.data.decrypt_blocks(words));
+        self.xts(number, encrypted, out, |aes_blocks| {
+            self.0.data.decrypt_blocks(aes_blocks)
+        });
     }
 
     /// Applies XTS to one block: XORs each 16-byte word with its tweak mask, runs `cipher`, and XORs again. All words
@@ -122,7 +124,7 @@ mod tests {
     /// Key, content and numbers are those of the vectors 10 and 14 of IEEE 1619. The digests are of what OpenSSL 3.0
     /// makes of eight times that content.
     #[test]
-    fn whole_blocks_are_those_of_openssl() {
+    fn full_blocks_match_openssl() {
         let key = hex("2718281828459045235360287471352662497757247093699959574966967627\
                        3141592653589793238462643383279502884197169399375105820974944592");
         let key = VolumeKey::new(&key.try_into().unwrap());

@@ -140,7 +140,7 @@ mod tests {
     const SETTINGS: u8 = 4;
 
     #[tokio::test]
-    async fn a_call_is_answered_whatever_its_authority() {
+    async fn a_call_gets_a_response_whatever_its_authority() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("csi.sock");
         tokio::spawn(crate::server::Plugin::default().serve(tokio::net::UnixListener::bind(&path).unwrap()));
@@ -179,13 +179,13 @@ mod tests {
                 frame(DATA, END_STREAM, stream, vec![0; 5]),
             ];
             client.write_all(&call.concat()).await.unwrap();
-            let answer = loop {
-                let answer = Frame::read(&mut client).await.unwrap();
-                if answer.stream == stream && [DATA, RST_STREAM].contains(&answer.kind) {
-                    break answer;
+            let response = loop {
+                let response = Frame::read(&mut client).await.unwrap();
+                if response.stream == stream && [DATA, RST_STREAM].contains(&response.kind) {
+                    break response;
                 }
             };
-            assert_eq!(answer.kind, DATA, "{authority}");
+            assert_eq!(response.kind, DATA, "{authority}");
         }
     }
 }

@@ -55,20 +55,20 @@ impl FileSystem {
 
 /// Reason why a CSI volume capability is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Unfit {
+pub enum CapabilityError {
     /// The required field with this name is missing.
-    Lacks(&'static str),
+    MissingField(&'static str),
     /// The capability is well-formed but not supported. The string explains why.
     Unsupported(String),
 }
 
-impl Unfit {
+impl CapabilityError {
     /// Converts the rejection into a gRPC status, using the code `unsupported` for an unsupported capability. The CSI
     /// specification requires `FAILED_PRECONDITION` for stage and publish calls, and `INVALID_ARGUMENT` otherwise.
     pub fn status(self, unsupported: tonic::Code) -> Status {
         match self {
-            Unfit::Lacks(field) => missing(field),
-            Unfit::Unsupported(why) => Status::new(unsupported, why),
+            CapabilityError::MissingField(field) => missing(field),
+            CapabilityError::Unsupported(why) => Status::new(unsupported, why),
         }
     }
 }
@@ -78,17 +78,23 @@ impl Capability {
     ///
     /// # Errors
     /// The capability is missing, incomplete or not supported.
-    pub fn parse(given: Option<&VolumeCapability>) -> Result<Capability, Unfit> {
-        let given = given.ok_or(Unfit::Lacks("volume_capability"))?;
-        let access = given.access_type.as_ref().ok_or(Unfit::Lacks("access_type"))?;
-        let mode = given.access_mode.ok_or(Unfit::Lacks("access_mode"))?.mode();
+    pub fn parse(given: Option<&VolumeCapability>) -> Result<Capability, CapabilityError> {
+        let given = given.ok_or(CapabilityError::MissingField("volume_capability"))?;
+        let access = given
+            .access_type
+            .as_ref()
+            .ok_or(CapabilityError::MissingField("access_type"))?;
+        let mode = given
+            .access_mode
+            .ok_or(CapabilityError::MissingField("access_mode"))?
+            .mode();
         let mount = match access {
             AccessType::Block(_) => None,
             AccessType::Mount(mount) => {
                 let file_system = FileSystem::named(&mount.fs_type.to_ascii_lowercase());
                 if file_system.is_none() && !mount.fs_type.is_empty() {
                     let why = format!("file system `{:.32}` is not supported: use ext4 or xfs", mount.fs_type);
-                    return Err(Unfit::Unsupported(why));
+                    return Err(CapabilityError::Unsupported(why));
                 }
                 let flags = mount.mount_flags.clone();
                 Some(Mount { file_system, flags })
@@ -103,7 +109,7 @@ impl Capability {
             _ => return Ok(Capability { mode, mount }),
         };
         let mode = mode.as_str_name();
-        Err(Unfit::Unsupported(format!(
+        Err(CapabilityError::Unsupported(format!(
             "access mode {mode} is not supported: {why}"
         )))
     }

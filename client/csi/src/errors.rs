@@ -4,7 +4,7 @@ use cairn_api::{ClientError, Code};
 use tonic::{Response, Status};
 
 /// Result of a CSI gRPC call.
-pub type Answer<T> = Result<Response<T>, Status>;
+pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Returns an `INVALID_ARGUMENT` status saying that the required `field` is missing.
 pub fn missing(field: &str) -> Status {
@@ -20,7 +20,7 @@ pub fn required<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
 }
 
 /// Converts an error or timeout of a metadata server request into a gRPC status.
-pub fn of_meta(error: ClientError) -> Status {
+pub fn from_meta_error(error: ClientError) -> Status {
     let code = match error.code {
         // With any other code, the caller may conclude that nothing was created and never clean up.
         _ if error.outcome_unknown => tonic::Code::Unavailable,

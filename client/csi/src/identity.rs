@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response};
 
-use crate::errors::Answer;
+use crate::errors::RpcResult;
 use crate::v1::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
 use crate::v1::*;
 
@@ -10,7 +10,7 @@ pub(crate) struct Identity;
 
 #[tonic::async_trait]
 impl identity_server::Identity for Identity {
-    async fn get_plugin_info(&self, _: Request<GetPluginInfoRequest>) -> Answer<GetPluginInfoResponse> {
+    async fn get_plugin_info(&self, _: Request<GetPluginInfoRequest>) -> RpcResult<GetPluginInfoResponse> {
         Ok(Response::new(GetPluginInfoResponse {
             name: crate::PLUGIN_NAME.into(),
             vendor_version: cairn_api::version().into(),
@@ -22,7 +22,7 @@ impl identity_server::Identity for Identity {
     async fn get_plugin_capabilities(
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
-    ) -> Answer<GetPluginCapabilitiesResponse> {
+    ) -> RpcResult<GetPluginCapabilitiesResponse> {
         let serves = |it: service::Type| Type::Service(Service { r#type: it.into() });
         let all = [
             serves(service::Type::ControllerService),
@@ -37,7 +37,7 @@ impl identity_server::Identity for Identity {
 
     /// Always reports ready, without checking the cluster or the export. A failed probe restarts the plugin, which
     /// would fix neither.
-    async fn probe(&self, _: Request<ProbeRequest>) -> Answer<ProbeResponse> {
+    async fn probe(&self, _: Request<ProbeRequest>) -> RpcResult<ProbeResponse> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }
 }

@@ -1,7 +1,7 @@
 //! Container Storage Interface (CSI) plugin, through which Kubernetes and Nomad create and mount volumes. Its design
 //! rules (C1, C2, …) are in `DESIGN.md`.
 //!
-//! Suggested reading order: [`ids`], [`capability`], [`turns`], [`server`], and then the services.
+//! Suggested reading order: [`ids`], [`capability`], [`locks`], [`server`], and then the services.
 
 #![allow(clippy::disallowed_methods, reason = "calls wait for a real cluster in real time")]
 
@@ -12,9 +12,9 @@ pub mod errors;
 mod identity;
 pub mod ids;
 mod limits;
+pub mod locks;
 pub mod node;
 pub mod server;
-pub mod turns;
 
 /// Driver name by which storage classes and volumes refer to the plugin.
 pub const PLUGIN_NAME: &str = "cairn.csi";

@@ -58,9 +58,9 @@ pub(crate) const GROUP_VOLUMES_MAX: usize = 64;
 pub(crate) const ATTEMPTS_MAX: usize = 3;
 /// Time that `DeleteVolume` waits for a volume that is still attached to be released, since its guest's shutdown notice
 /// may be in flight.
-pub(crate) const GOODBYE_WAIT: Duration = Duration::from_secs(3);
+pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(3);
 /// Interval at which `DeleteVolume` retries while the volume is still attached.
-pub(crate) const GOODBYE_POLL: Duration = Duration::from_millis(200);
+pub(crate) const RELEASE_POLL: Duration = Duration::from_millis(200);
 /// Time that snapshot creation waits for the client that has the volume attached. A dead client is replaced after a
 /// minute.
 pub(crate) const SNAPSHOT_WAIT: Duration = Duration::from_secs(120);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::VolumeId;
-use cairn_trust::{Distrust, Identity, Peer, Role};
+use cairn_trust::{Identity, Peer, Role, TrustError};
 
 /// Access policy of an export. By default it admits the export's own user, root, and guests with a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,11 +40,11 @@ impl Default for SocketAccess {
 
 /// Authorization of one connection: the set of volumes that it may open.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Pass {
+pub(crate) enum Authorization {
     /// No volumes: the client has not authenticated, or was rejected.
-    Nothing,
+    NoVolumes,
     /// All volumes of the export.
-    Everything,
+    AllVolumes,
     /// The volumes whose names match one of the patterns configured for this user id.
     User(u32, Vec<String>),
     /// The volumes whose ids are listed in the client's certificate. Listing names would be unsafe:
@@ -54,14 +54,14 @@ pub(crate) enum Pass {
     Certificate(Box<Peer>),
 }
 
-impl Pass {
+impl Authorization {
     /// Authorizes `user`, the peer of a Unix socket. On rejection, returns an error message for the client.
-    pub(crate) fn of_user(access: &Access, own_user: u32, user: u32) -> Result<Pass, String> {
+    pub(crate) fn for_user(access: &Access, own_user: u32, user: u32) -> Result<Authorization, String> {
         let Some(users) = access.users.as_ref().filter(|_| user != 0 && user != own_user) else {
-            return Ok(Pass::Everything);
+            return Ok(Authorization::AllVolumes);
         };
         match users.get(&user) {
-            Some(patterns) => Ok(Pass::User(user, patterns.clone())),
+            Some(patterns) => Ok(Authorization::User(user, patterns.clone())),
             None => Err(format!(
                 "user {user} may open no volume here: add the user to [export.users]"
             )),
@@ -70,16 +70,23 @@ impl Pass {
 
     /// Authorizes a client by the certificate from its completed TLS handshake. On rejection, returns an error message
     /// for the client.
-    pub(crate) fn of_certificate(identity: &Identity, certificate: Option<&[u8]>) -> Result<Pass, String> {
+    pub(crate) fn for_certificate(identity: &Identity, certificate: Option<&[u8]>) -> Result<Authorization, String> {
         let knows_revoked = identity.is_revoked_known();
         match identity.check(certificate) {
             Ok(_) if !knows_revoked => Err(
                 "this export has not yet heard which certificates are revoked: try again, or see `cairn status`"
                     .to_string(),
             ),
-            Ok(peer) if peer.claims.roles.has(Role::Guest) => Ok(Pass::Certificate(Box::new(peer))),
-            Ok(peer) => Err(format!("`{}` is no guest: {}", peer.claims.name, how_to_get("VOLUME"))),
-            Err(Distrust::NoCertificate) => Err(format!("this export wants a certificate: {}", how_to_get("VOLUME"))),
+            Ok(peer) if peer.claims.roles.has(Role::Guest) => Ok(Authorization::Certificate(Box::new(peer))),
+            Ok(peer) => Err(format!(
+                "`{}` is no guest: {}",
+                peer.claims.name,
+                credential_hint("VOLUME")
+            )),
+            Err(TrustError::NoCertificate) => Err(format!(
+                "this export wants a certificate: {}",
+                credential_hint("VOLUME")
+            )),
             Err(distrust) => Err(distrust.to_string()),
         }
     }
@@ -87,32 +94,34 @@ impl Pass {
     /// Returns the identity in the client's certificate, or `None` if the client did not present one.
     pub(crate) fn peer(&self) -> Option<&Peer> {
         match self {
-            Pass::Certificate(peer) => Some(peer),
+            Authorization::Certificate(peer) => Some(peer),
             _ => None,
         }
     }
 
     /// Whether the client may open the volume. `id` is `None` if there is no such volume.
-    pub(crate) fn opens(&self, name: &str, id: Option<VolumeId>) -> bool {
+    pub(crate) fn may_open(&self, name: &str, id: Option<VolumeId>) -> bool {
         match self {
-            Pass::Nothing => false,
-            Pass::Everything => true,
-            Pass::User(_, patterns) => patterns
+            Authorization::NoVolumes => false,
+            Authorization::AllVolumes => true,
+            Authorization::User(_, patterns) => patterns
                 .iter()
                 .any(|pattern| matches(pattern, volume_of(name)) || (pattern.contains('@') && matches(pattern, name))),
-            Pass::Certificate(peer) => id.is_some_and(|id| peer.claims.volumes.contains(&id)),
+            Authorization::Certificate(peer) => id.is_some_and(|id| peer.claims.volumes.contains(&id)),
         }
     }
 
     /// Returns the error message for a volume that the client may not open. The message does not reveal whether the
     /// volume exists.
-    pub(crate) fn refusal(&self, name: &str) -> String {
+    pub(crate) fn denial_message(&self, name: &str) -> String {
         let name = name.escape_debug().to_string();
         match self {
-            Pass::User(user, _) => format!("user {user} may not open `{name}`: add the volume to [export.users]"),
+            Authorization::User(user, _) => {
+                format!("user {user} may not open `{name}`: add the volume to [export.users]")
+            }
             _ => format!(
                 "this export wants a certificate, and yours is not for `{name}`: {}",
-                how_to_get(volume_of(&name))
+                credential_hint(volume_of(&name))
             ),
         }
     }
@@ -123,7 +132,7 @@ pub(crate) fn volume_of(name: &str) -> &str {
     name.split_once('@').map_or(name, |(volume, _)| volume)
 }
 
-fn how_to_get(volume: &str) -> String {
+fn credential_hint(volume: &str) -> String {
     format!(
         "an operator makes a guest's certificate with `cairn access create NAME --role guest --volume {volume} --pem DIR`"
     )
@@ -148,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_matches_whole_names() {
+    fn a_pattern_matches_entire_names() {
         for (pattern, yes, no) in [
             ("vm-a", "vm-a", "vm-a1"),
             ("vm-a*", "vm-a", "xvm-a"),
@@ -162,18 +171,18 @@ mod tests {
 
     #[test]
     fn the_name_of_a_snapshot_does_not_pass_for_that_of_a_volume() {
-        let pass = Pass::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
-        let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.opens(name, None));
+        let pass = Authorization::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
+        let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.may_open(name, None));
         assert_eq!(opens, [true, true, false, false]);
     }
 
     #[test]
     fn a_table_of_users_limits_all_but_root_and_the_exports_user() {
         let mut access = Access::default();
-        assert_eq!(Pass::of_user(&access, 5, 6), Ok(Pass::Everything));
+        assert_eq!(Authorization::for_user(&access, 5, 6), Ok(Authorization::AllVolumes));
         access.users = Some(BTreeMap::new());
-        assert!(Pass::of_user(&access, 5, 6).is_err());
-        assert_eq!(Pass::of_user(&access, 5, 5), Ok(Pass::Everything));
-        assert_eq!(Pass::of_user(&access, 5, 0), Ok(Pass::Everything));
+        assert!(Authorization::for_user(&access, 5, 6).is_err());
+        assert_eq!(Authorization::for_user(&access, 5, 5), Ok(Authorization::AllVolumes));
+        assert_eq!(Authorization::for_user(&access, 5, 0), Ok(Authorization::AllVolumes));
     }
 }

@@ -20,10 +20,10 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::block::{Call, Devices};
-use crate::guests::Link;
-use crate::limits::{CONTROL_ANSWER_BYTES_MAX, CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE};
-use crate::shared::Shared;
+use crate::block::{BlockRequest, Devices};
+use crate::guests::DomainProcess;
+use crate::limits::{CONTROL_BYTES_MAX, CONTROL_CALLS_MAX, CONTROL_DEADLINE, CONTROL_RESPONSE_BYTES_MAX};
+use crate::shared::ExportState;
 
 /// File name of the control socket in an export's directory.
 pub const CONTROL_SOCKET: &str = "control.sock";
@@ -87,21 +87,21 @@ pub(crate) async fn exchange<T: DeserializeOwned>(
     let exchange = async {
         let mut stream = UnixStream::connect(dir.join(CONTROL_SOCKET)).await?;
         stream.write_all(format!("{request}\n").as_bytes()).await?;
-        read_line(&mut stream, CONTROL_ANSWER_BYTES_MAX).await
+        read_line(&mut stream, CONTROL_RESPONSE_BYTES_MAX).await
     };
-    let answer = timeout(deadline, exchange).await;
-    let answer = answer
+    let response = timeout(deadline, exchange).await;
+    let response = response
         .unwrap_or_else(|late| Err(late.into()))
         .map_err(AttachError::NoExport)?;
-    let words = answer["words"].as_str().unwrap_or_default().to_string();
-    Err(match answer["error"].as_str() {
-        None => return Ok(T::deserialize(&answer[key]).map_err(io::Error::from)?),
+    let message = response["words"].as_str().unwrap_or_default().to_string();
+    Err(match response["error"].as_str() {
+        None => return Ok(T::deserialize(&response[key]).map_err(io::Error::from)?),
         Some("not-attached") => AttachError::NotAttached,
-        Some("in-use") => AttachError::InUse(words),
-        Some("not-found") => AttachError::NotFound(words),
-        Some("held") => AttachError::Held(words),
-        Some("unavailable") => AttachError::Unavailable(words),
-        Some(_) => AttachError::Refused(words),
+        Some("in-use") => AttachError::InUse(message),
+        Some("not-found") => AttachError::NotFound(message),
+        Some("held") => AttachError::Held(message),
+        Some("unavailable") => AttachError::Unavailable(message),
+        Some(_) => AttachError::Refused(message),
     })
 }
 
@@ -114,24 +114,24 @@ async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Value>
 /// A request to the frontend that manages the vhost-user sockets.
 pub(crate) struct Request {
     pub(crate) name: String,
-    pub(crate) verb: Verb,
+    pub(crate) verb: SocketOp,
     pub(crate) reply: oneshot::Sender<Result<PathBuf, AttachError>>,
 }
 
-pub(crate) enum Verb {
+pub(crate) enum SocketOp {
     Attach,
     /// Creates the socket even for a disk that this export does not serve, so that QEMU is rejected instead of waiting
     /// forever.
     Offer,
     /// Serves a connection whose other end libvirt passes to the given QEMU process.
-    Adopt(Stream, Link),
+    Adopt(Stream, DomainProcess),
     Detach,
 }
 
-pub(crate) fn ask_sockets(
+pub(crate) fn send_socket_request(
     sockets: &Address,
     name: String,
-    verb: Verb,
+    verb: SocketOp,
 ) -> oneshot::Receiver<Result<PathBuf, AttachError>> {
     let (reply, result) = oneshot::channel();
     sockets.send(Request { name, verb, reply });
@@ -140,7 +140,7 @@ pub(crate) fn ask_sockets(
 
 /// Accepts control connections forever and handles each in its own task.
 pub(crate) async fn serve(
-    export: Arc<Shared>,
+    export: Arc<ExportState>,
     listener: UnixListener,
     sockets: Address,
     devices: Option<Arc<Devices>>,
@@ -158,33 +158,39 @@ pub(crate) async fn serve(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, _)) => drop(tokio::spawn(
-                async move { (answer(stream, &sockets, devices).await, place) },
-            )),
+            Ok((stream, _)) => drop(tokio::spawn(async move {
+                (handle_request(stream, &sockets, devices).await, place)
+            })),
             Err(_) => tokio::time::sleep(DEADLINE_CHECK).await,
         }
     }
 }
 
 /// Handles one control request. A caller that is too slow or has disconnected gets no response.
-async fn answer(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<Devices>>) -> io::Result<()> {
+async fn handle_request(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<Devices>>) -> io::Result<()> {
     let user = cairn_wire::local::peer_user(&stream)?;
     if user != 0 && user != rustix::process::geteuid().as_raw() {
         return Ok(());
     }
     let request = timeout(CONTROL_DEADLINE, read_line(&mut stream, CONTROL_BYTES_MAX)).await??;
-    let result = match (serde_json::from_value::<Call>(request["block"].clone()), devices) {
-        (Ok(call), Some(devices)) => devices.answer(call, &stream).await.map(|it| json!({ "block": it })),
+    let result = match (
+        serde_json::from_value::<BlockRequest>(request["block"].clone()),
+        devices,
+    ) {
+        (Ok(call), Some(devices)) => devices
+            .handle_request(call, &stream)
+            .await
+            .map(|it| json!({ "block": it })),
         (Ok(_), None) => Err(AttachError::Refused(
             "this export makes no block devices: run `systemctl enable --now cairn-block`, or start an export with \
              --block-devices"
                 .to_string(),
         )),
-        (Err(_), _) => for_sockets(&request, sockets)
+        (Err(_), _) => handle_socket_request(&request, sockets)
             .await
             .map(|it| json!({ "path": it.to_string_lossy() })),
     };
-    let answer = result.unwrap_or_else(|error| {
+    let response = result.unwrap_or_else(|error| {
         let kind = match error {
             AttachError::NotAttached => "not-attached",
             AttachError::InUse(_) => "in-use",
@@ -195,18 +201,18 @@ async fn answer(mut stream: UnixStream, sockets: &Address, devices: Option<Arc<D
         };
         json!({ "error": kind, "words": error.to_string() })
     });
-    let line = format!("{answer}\n");
+    let line = format!("{response}\n");
     timeout(CONTROL_DEADLINE, stream.write_all(line.as_bytes())).await?
 }
 
-async fn for_sockets(request: &Value, sockets: &Address) -> Result<PathBuf, AttachError> {
+async fn handle_socket_request(request: &Value, sockets: &Address) -> Result<PathBuf, AttachError> {
     let refused = |message: &str| Err(AttachError::Refused(message.to_string()));
     // A dropped reply channel means that shutdown has begun and the export no longer serves any socket.
     match ["attach", "detach"].map(|verb| request[verb].as_str().map(str::to_string)) {
-        [Some(name), None] => ask_sockets(sockets, name, Verb::Attach)
+        [Some(name), None] => send_socket_request(sockets, name, SocketOp::Attach)
             .await
             .unwrap_or_else(|_| refused("the export is shutting down: try again")),
-        [None, Some(name)] => ask_sockets(sockets, name, Verb::Detach)
+        [None, Some(name)] => send_socket_request(sockets, name, SocketOp::Detach)
             .await
             .unwrap_or(Err(AttachError::NotAttached)),
         _ => refused("the export does not know this request"),

@@ -23,8 +23,8 @@ mod shared;
 mod tests;
 
 pub use access::{Access, SocketAccess};
-pub use cairn_client::driver::{Died, Ended};
+pub use cairn_client::driver::{ShutdownSummary, ThreadDied};
 pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
 pub use guests::Libvirt;
-pub use listen::{Listen, ListenError};
+pub use listen::{ListenAddress, ListenError};
 pub use server::{ExportConfig, ExportError, ExportServer};

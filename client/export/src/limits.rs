@@ -10,7 +10,7 @@ pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum size in bytes of a request on the control socket.
 pub const CONTROL_BYTES_MAX: u64 = 4096;
 /// Maximum size in bytes of a response on the control socket, large enough to list all block devices.
-pub const CONTROL_ANSWER_BYTES_MAX: u64 = 2 * CONTROL_BYTES_MAX * BLOCK_DEVICES_MAX as u64;
+pub const CONTROL_RESPONSE_BYTES_MAX: u64 = 2 * CONTROL_BYTES_MAX * BLOCK_DEVICES_MAX as u64;
 /// Timeout for a request and its response on the control socket.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of control requests handled concurrently. Further callers wait in the listen queue.
@@ -22,7 +22,7 @@ pub const TAKEOVER_MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub const TAKEOVER_FILES_MAX: usize = 1 << 16;
 /// Timeout for either process of a take-over to respond to the other. A response may have to wait for the metadata
 /// servers and an external key command.
-pub const TAKEOVER_ANSWER_DEADLINE: Duration = Duration::from_secs(45);
+pub const TAKEOVER_RESPONSE_DEADLINE: Duration = Duration::from_secs(45);
 /// Maximum time for which a take-over pauses a volume's connections to let in-flight requests finish. On timeout the
 /// connections stay in the old process.
 pub const TAKEOVER_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub const BLOCK_STEP_DEADLINE: Duration = Duration::from_secs(20);
 /// Overall timeout of the caller for a request that attaches or grows a block device.
 pub const BLOCK_CALL_DEADLINE: Duration = Duration::from_secs(120);
 /// Maximum time that a detach waits for the metadata servers to record that the volume was released.
-pub const BLOCK_GOODBYE_DEADLINE: Duration = Duration::from_secs(5);
+pub const BLOCK_RELEASE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum time that a detach waits for other programs to close the device. udev briefly opens the device after each
 /// writer closes it.
 pub const BLOCK_CLOSE_DEADLINE: Duration = Duration::from_secs(2);

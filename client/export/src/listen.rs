@@ -24,42 +24,42 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// An address to listen on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Listen {
+pub enum ListenAddress {
     /// A Unix socket at this path. A stale socket left behind by a killed process is replaced.
     Unix(PathBuf),
     /// A TCP address. Port 0 selects a free port.
     Tcp(SocketAddr),
 }
 
-impl Listen {
+impl ListenAddress {
     pub(crate) fn path(&self) -> Option<&Path> {
         match self {
-            Listen::Unix(path) => Some(path),
-            Listen::Tcp(_) => None,
+            ListenAddress::Unix(path) => Some(path),
+            ListenAddress::Tcp(_) => None,
         }
     }
 
     /// Returns the string that identifies this address to both processes of a take-over.
     fn key(&self) -> String {
         match self {
-            Listen::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
-            Listen::Tcp(address) => address.to_string(),
+            ListenAddress::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+            ListenAddress::Tcp(address) => address.to_string(),
         }
     }
 }
 
 /// A listening socket that is being passed to another process in a take-over.
-pub(crate) struct Passed {
-    pub(crate) place: String,
+pub(crate) struct PassedListener {
+    pub(crate) address: String,
     pub(crate) inode: Option<u64>,
     pub(crate) socket: OwnedFd,
 }
 
-impl fmt::Display for Listen {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Listen::Unix(path) => write!(f, "unix socket {}", path.display()),
-            Listen::Tcp(address) => write!(f, "TCP {address}"),
+            ListenAddress::Unix(path) => write!(f, "unix socket {}", path.display()),
+            ListenAddress::Tcp(address) => write!(f, "TCP {address}"),
         }
     }
 }
@@ -69,7 +69,7 @@ impl fmt::Display for Listen {
 pub enum ListenError {
     /// Another process is already listening on the address.
     #[error("{}", in_use(.0))]
-    InUse(Listen),
+    InUse(ListenAddress),
     /// The path is occupied by a file that is not a socket.
     #[error(
         "can't listen on {0}: there is a file that is no socket, and it stays; move it away or choose another path"
@@ -84,16 +84,16 @@ pub enum ListenError {
     PathTooLong(PathBuf),
     /// A system call failed.
     #[error("can't listen on {0}: {1}")]
-    Io(Listen, #[source] io::Error),
+    Io(ListenAddress, #[source] io::Error),
 }
 
-fn in_use(place: &Listen) -> String {
+fn in_use(place: &ListenAddress) -> String {
     match place {
-        Listen::Unix(path) => format!(
+        ListenAddress::Unix(path) => format!(
             "can't listen on {}: another process serves there; end it or choose another path",
             path.display()
         ),
-        Listen::Tcp(address) => {
+        ListenAddress::Tcp(address) => {
             format!("can't listen on {address}: the port is taken; end what uses it or choose another port")
         }
     }
@@ -108,16 +108,16 @@ enum Socket {
     Tcp(TcpListener),
 }
 
-/// A listening socket. Dropping it removes a Unix socket's file, unless the listener is [lasting](Listener::lasting).
+/// A listening socket. Dropping it removes a Unix socket's file, unless the listener is [lasting](Listener::bind_persistent).
 pub(crate) struct Listener {
     socket: Socket,
-    listen: Listen,
-    pub(crate) is_lasting: Arc<AtomicBool>,
+    listen: ListenAddress,
+    pub(crate) is_persistent: Arc<AtomicBool>,
 }
 
 impl Listener {
-    pub(crate) fn bind(listen: &Listen, access: SocketAccess) -> Result<Listener, ListenError> {
-        if let Listen::Unix(path) = listen
+    pub(crate) fn bind(listen: &ListenAddress, access: SocketAccess) -> Result<Listener, ListenError> {
+        if let ListenAddress::Unix(path) = listen
             && is_stale(path)?
         {
             fs::remove_file(path).map_err(|error| ListenError::Io(listen.clone(), error))?;
@@ -126,13 +126,13 @@ impl Listener {
     }
 
     /// Duplicates the socket for a take-over by a process that is configured to listen on `place`.
-    pub(crate) fn pass(&self, place: &Listen) -> io::Result<Passed> {
+    pub(crate) fn duplicate(&self, place: &ListenAddress) -> io::Result<PassedListener> {
         let inode = match self.socket {
             Socket::Unix { inode, .. } => inode,
             Socket::Tcp(_) => None,
         };
-        Ok(Passed {
-            place: place.key(),
+        Ok(PassedListener {
+            address: place.key(),
             inode,
             socket: self.as_fd().try_clone_to_owned()?,
         })
@@ -140,47 +140,47 @@ impl Listener {
 
     /// Takes the listener for `place` out of `passed`, the sockets received from the old process. Its file is not
     /// removed on drop.
-    pub(crate) fn inherit(place: &Listen, passed: &mut Vec<Passed>) -> Option<Listener> {
+    pub(crate) fn inherit(place: &ListenAddress, passed: &mut Vec<PassedListener>) -> Option<Listener> {
         let key = place.key();
-        let Passed { inode, socket, .. } = passed.swap_remove(passed.iter().position(|it| it.place == key)?);
+        let PassedListener { inode, socket, .. } = passed.swap_remove(passed.iter().position(|it| it.address == key)?);
         let (listen, socket) = match place.clone() {
-            Listen::Unix(path) => {
+            ListenAddress::Unix(path) => {
                 let socket = UnixListener::from_std(socket.into());
                 (place.clone(), Socket::Unix { socket, path, inode })
             }
-            Listen::Tcp(_) => {
+            ListenAddress::Tcp(_) => {
                 let socket = TcpListener::from_std(socket.into());
-                (Listen::Tcp(socket.local_addr().ok()?), Socket::Tcp(socket))
+                (ListenAddress::Tcp(socket.local_addr().ok()?), Socket::Tcp(socket))
             }
         };
         Some(Listener {
             socket,
             listen,
-            is_lasting: Arc::new(true.into()),
+            is_persistent: Arc::new(true.into()),
         })
     }
 
     /// Binds a Unix socket whose file remains after the process exits.
-    pub(crate) fn lasting(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
+    pub(crate) fn bind_persistent(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
         let replaces = match is_stale(path) {
             // libvirt changes a socket's owner to root when it mistakes the socket for a disk image.
             Err(ListenError::Io(_, error)) if error.kind() == io::ErrorKind::PermissionDenied => true,
             found => found?,
         };
-        Listener::in_place(path, access, replaces)
+        Listener::bind_at(path, access, replaces)
     }
 
     /// Binds a persistent Unix socket at `path`. If `replaces` is set, an existing socket is replaced atomically, so
     /// the path is never missing.
-    fn in_place(path: &Path, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
-        let mut listener = Listener::new(&Listen::Unix(path.to_path_buf()), access, replaces)?;
-        listener.is_lasting = Arc::new(true.into());
+    fn bind_at(path: &Path, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
+        let mut listener = Listener::new(&ListenAddress::Unix(path.to_path_buf()), access, replaces)?;
+        listener.is_persistent = Arc::new(true.into());
         Ok(listener)
     }
 
     /// Returns a replacement listener if this socket's file was removed or its owner or mode was changed. Returns
     /// `None` if the file is intact.
-    pub(crate) fn mended(&self, access: SocketAccess) -> Result<Option<Listener>, ListenError> {
+    pub(crate) fn rebind_if_changed(&self, access: SocketAccess) -> Result<Option<Listener>, ListenError> {
         let Socket::Unix { path, inode, .. } = &self.socket else {
             return Ok(None);
         };
@@ -188,27 +188,27 @@ impl Listener {
             .ok()
             .filter(|found| Some(found.ino()) == *inode)
         else {
-            return Listener::lasting(path, access).map(Some);
+            return Listener::bind_persistent(path, access).map(Some);
         };
         let is_intact = found.uid() == rustix::process::geteuid().as_raw()
             && access.group.is_none_or(|group| group == found.gid())
             && found.mode() & 0o7777 == access.mode;
-        (!is_intact).then(|| Listener::in_place(path, access, true)).transpose()
+        (!is_intact).then(|| Listener::bind_at(path, access, true)).transpose()
     }
 
-    fn new(listen: &Listen, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
+    fn new(listen: &ListenAddress, access: SocketAccess, replaces: bool) -> Result<Listener, ListenError> {
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists => ListenError::InUse(listen.clone()),
             _ => ListenError::Io(listen.clone(), error),
         };
         let (socket, listen) = match listen {
-            Listen::Tcp(address) => {
+            ListenAddress::Tcp(address) => {
                 let socket = TcpListener::bind(*address).map_err(failed)?;
                 raise_backlog(&socket).map_err(failed)?;
                 let address = socket.local_addr().map_err(failed)?;
-                (Socket::Tcp(socket), Listen::Tcp(address))
+                (Socket::Tcp(socket), ListenAddress::Tcp(address))
             }
-            Listen::Unix(path) => {
+            ListenAddress::Unix(path) => {
                 let socket = bind_unix(path, access, replaces).map_err(failed)?;
                 let (path, inode) = (path.clone(), inode_of(path));
                 (Socket::Unix { socket, path, inode }, listen.clone())
@@ -217,7 +217,7 @@ impl Listener {
         Ok(Listener {
             socket,
             listen,
-            is_lasting: Arc::default(),
+            is_persistent: Arc::default(),
         })
     }
 
@@ -233,7 +233,7 @@ impl Listener {
     }
 
     /// Duplicates a Unix socket as a tokio listener. Must be called within a tokio runtime.
-    pub(crate) fn for_tokio(&self) -> io::Result<tokio::net::UnixListener> {
+    pub(crate) fn to_tokio(&self) -> io::Result<tokio::net::UnixListener> {
         let Socket::Unix { socket, .. } = &self.socket else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
@@ -241,7 +241,7 @@ impl Listener {
     }
 
     /// Returns the address that the socket is bound to, with the actual port if port 0 was requested.
-    pub(crate) fn place(&self) -> &Listen {
+    pub(crate) fn local_address(&self) -> &ListenAddress {
         &self.listen
     }
 
@@ -251,7 +251,7 @@ impl Listener {
             Socket::Unix { socket, .. } => socket.accept().map(|(stream, _)| Stream::Unix(stream)),
             Socket::Tcp(socket) => socket.accept().and_then(|(stream, _)| {
                 stream.set_nodelay(true)?;
-                detect_death(&stream)?;
+                enable_keepalive(&stream)?;
                 Ok(Stream::Tcp(stream))
             }),
         };
@@ -297,7 +297,7 @@ fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<Un
 }
 
 /// Enables TCP keepalive. Without it, a client whose host has vanished would hold its volume forever.
-fn detect_death(stream: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
@@ -316,7 +316,7 @@ impl AsFd for Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if !self.is_lasting.load(Ordering::SeqCst) {
+        if !self.is_persistent.load(Ordering::SeqCst) {
             self.remove_file();
         }
     }
@@ -329,7 +329,7 @@ fn inode_of(path: &Path) -> Option<u64> {
 /// Returns whether `path` is a socket on which no process is listening, or false if `path` does not exist. A live
 /// socket or any other file is an error.
 fn is_stale(path: &Path) -> Result<bool, ListenError> {
-    let listen = || Listen::Unix(path.to_path_buf());
+    let listen = || ListenAddress::Unix(path.to_path_buf());
     if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
         return Err(ListenError::PathTooLong(path.to_path_buf()));
     }
@@ -349,7 +349,7 @@ fn is_stale(path: &Path) -> Result<bool, ListenError> {
 }
 
 /// Creates `dir` if it is missing, and checks that no other user can modify it.
-pub(crate) fn make_own_dir(dir: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn create_private_dir(dir: &Path, mode: u32) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(mode).create(dir)?;
     let found = fs::symlink_metadata(dir)?;
     match found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o022 == 0 {
@@ -364,7 +364,7 @@ pub(crate) fn make_own_dir(dir: &Path, mode: u32) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn bind(listen: &Listen) -> Result<Listener, ListenError> {
+    fn bind(listen: &ListenAddress) -> Result<Listener, ListenError> {
         Listener::bind(listen, SocketAccess::default())
     }
 
@@ -377,7 +377,7 @@ mod tests {
         let path = dir.join("sock");
         for mode in [0o600, 0o666] {
             let access = SocketAccess { mode, group: None };
-            let _listener = Listener::bind(&Listen::Unix(path.clone()), access).unwrap();
+            let _listener = Listener::bind(&ListenAddress::Unix(path.clone()), access).unwrap();
             assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, mode);
             assert_eq!(
                 bind_unix(&path, access, false).unwrap_err().kind(),
@@ -390,7 +390,7 @@ mod tests {
     #[test]
     fn a_socket_left_behind_is_replaced_and_one_in_use_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let listen = Listen::Unix(dir.path().join("sock"));
+        let listen = ListenAddress::Unix(dir.path().join("sock"));
         let path = dir.path().join("sock");
         // Dropped without removal of the file, as after a kill.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
@@ -408,18 +408,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("precious");
         fs::write(&path, "data").unwrap();
-        let error = bind(&Listen::Unix(path.clone())).err().unwrap();
+        let error = bind(&ListenAddress::Unix(path.clone())).err().unwrap();
         assert!(matches!(error, ListenError::NotASocket(_)), "{error}");
         assert_eq!(fs::read(&path).unwrap(), b"data");
         let long = dir.path().join("x".repeat(120));
-        let error = bind(&Listen::Unix(long)).err().unwrap();
+        let error = bind(&ListenAddress::Unix(long)).err().unwrap();
         assert!(error.to_string().contains("at most 107 bytes"), "{error}");
     }
 
     #[test]
     fn a_taken_port_is_said_so() {
-        let first = bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
-        let error = bind(first.place()).err().unwrap();
+        let first = bind(&ListenAddress::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
+        let error = bind(first.local_address()).err().unwrap();
         assert!(error.to_string().contains("the port is taken"), "{error}");
     }
 }

@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use cairn_client::MetaClient;
 use cairn_client::driver::limits::THREADS_MAX;
-use cairn_client::driver::{Died, Ended, Running, Settings, StartError};
+use cairn_client::driver::{DriverHandle, Settings, ShutdownSummary, StartError, ThreadDied};
 use cairn_client::frontend::Frontend;
 use cairn_client::keys::Keks;
 use cairn_proto::units::ByteSize;
@@ -17,16 +17,16 @@ use crate::access::{Access, SocketAccess};
 use crate::control::{self, CONTROL_SOCKET};
 use crate::guests::{self, Libvirt};
 use crate::limits::THREADS_DEFAULT_MAX;
-use crate::listen::{Listen, ListenError, Listener, Passed};
-use crate::shared::Shared;
-use crate::takeover::{self, Giver, Predecessor};
+use crate::listen::{ListenAddress, ListenError, Listener, PassedListener};
+use crate::shared::ExportState;
+use crate::takeover::{self, Predecessor, TakeoverSender};
 use crate::{block, nbd, vhost};
 
 /// Configuration of an export server: which volumes it serves, to whom, and on which sockets.
 #[derive(Clone, Debug, Default)]
 pub struct ExportConfig {
     /// Addresses on which to serve NBD. Must not be empty.
-    pub listen: Vec<Listen>,
+    pub listen: Vec<ListenAddress>,
     /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`](crate::attach)
     /// creates. `None` disables both.
     pub dir: Option<PathBuf>,
@@ -52,12 +52,12 @@ pub struct ExportConfig {
     /// Source of the key-encryption keys needed to open encrypted volumes.
     pub keys: Keks,
     /// Human-readable description of this server, shown to operators as the holder of its volumes. At most 230 bytes.
-    pub words: String,
+    pub description: String,
     /// Maximum time that an I/O thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
     /// Whether another process may take this export over; see [`ExportServer::hand_over`]. Requires a Unix socket in
     /// `listen`.
-    pub hands_over: bool,
+    pub allows_takeover: bool,
     /// Whether to take over from an export that is already running on the same Unix socket; see
     /// [`ExportServer::take_over`].
     pub takes_over: bool,
@@ -71,7 +71,7 @@ pub enum ExportError {
     Listen(#[from] ListenError),
     /// The configuration has no address to listen on.
     #[error("no place to listen at: give a unix socket or a TCP address")]
-    NowhereToListen,
+    NoListenAddress,
     /// The configured number of threads is out of range.
     #[error("an export can't have {0} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
     Threads(usize),
@@ -85,12 +85,12 @@ pub enum ExportError {
 
 /// Handle to a running export server.
 pub struct ExportServer {
-    running: Running,
-    export: Arc<Shared>,
+    running: DriverHandle,
+    export: Arc<ExportState>,
     predecessor: Mutex<Option<Predecessor>>,
-    giver: Option<(Giver, Listener)>,
+    takeover_sender: Option<(TakeoverSender, Listener)>,
     devices: Option<Arc<block::Devices>>,
-    places: Vec<Listen>,
+    addresses: Vec<ListenAddress>,
 }
 
 impl ExportServer {
@@ -103,20 +103,26 @@ impl ExportServer {
     /// # Errors
     /// A listen address is in use, the number of threads is invalid, or the metadata servers reject the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
-        let export = Arc::new(Shared::new(config));
+        let export = Arc::new(ExportState::new(config));
         let cluster = meta.identity().cluster().to_string();
         let mut old = match takeover::socket_of(&export.config.listen).filter(|_| export.config.takes_over) {
-            Some(socket) => Predecessor::meet(&export, &socket, cluster.clone())
+            Some(socket) => Predecessor::connect(&export, &socket, cluster.clone())
                 .await
                 .map_err(ExportError::TakeOver)?,
             None => None,
         };
         let passed = old.as_mut().map(|old| std::mem::take(&mut old.listeners));
-        let parts = Parts::bind(export.clone(), passed.unwrap_or_default())?;
-        let running = Running::start(meta.clone(), &export.config.words, parts.settings, parts.frontends).await?;
+        let parts = BoundExport::bind(export.clone(), passed.unwrap_or_default())?;
+        let running = DriverHandle::start(
+            meta.clone(),
+            &export.config.description,
+            parts.settings,
+            parts.frontends,
+        )
+        .await?;
         if let Some(id) = running.export_id() {
             let ended = running.ended();
-            let tending = guests::tend(export.clone(), meta.clone(), id);
+            let tending = guests::run_background_tasks(export.clone(), meta.clone(), id);
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}
@@ -131,7 +137,7 @@ impl ExportServer {
         if let Some((socket, sockets)) = parts.control.zip(export.vhost_sockets.get()) {
             let serving = control::serve(
                 export.clone(),
-                socket.for_tokio().map_err(StartError::System)?,
+                socket.to_tokio().map_err(StartError::System)?,
                 sockets.clone(),
                 devices.clone(),
             );
@@ -145,12 +151,12 @@ impl ExportServer {
         }
         let mut giver = None;
         if let Some(socket) = parts.takeover {
-            let listener = socket.for_tokio().map_err(StartError::System)?;
+            let listener = socket.to_tokio().map_err(StartError::System)?;
             let listeners = parts.listeners;
             let export = export.clone();
             let devices = devices.clone();
             giver = Some((
-                Giver {
+                TakeoverSender {
                     export,
                     devices,
                     cluster,
@@ -167,9 +173,9 @@ impl ExportServer {
             running,
             export,
             predecessor: Mutex::new(old),
-            giver,
+            takeover_sender: giver,
             devices,
-            places: parts.places,
+            addresses: parts.addresses,
         })
     }
 
@@ -190,27 +196,27 @@ impl ExportServer {
     /// Waits until a new process has taken over all connections. The caller must shut the server down after this
     /// returns, or after cancelling the wait.
     pub async fn hand_over(&self) {
-        match &self.giver {
+        match &self.takeover_sender {
             Some((giver, _)) => giver.run().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Returns the ids under which the metadata servers know this export and each of its threads. See [`Running::ids`].
+    /// Returns the ids under which the metadata servers know this export and each of its threads. See [`DriverHandle::ids`].
     pub fn ids(&self) -> &[[u8; 16]] {
         self.running.ids()
     }
 
     /// Returns the NBD listen addresses, with the actual port where port 0 was requested.
-    pub fn places(&self) -> &[Listen] {
-        &self.places
+    pub fn addresses(&self) -> &[ListenAddress] {
+        &self.addresses
     }
 
     /// Waits until the export has stopped. It stops by itself only after a fatal error.
     ///
     /// # Errors
     /// An I/O thread has died.
-    pub async fn ended(&self) -> Result<Ended, Died> {
+    pub async fn wait_stopped(&self) -> Result<ShutdownSummary, ThreadDied> {
         self.running.ended().await
     }
 
@@ -219,11 +225,11 @@ impl ExportServer {
     ///
     /// # Errors
     /// An I/O thread had already died.
-    pub async fn shut_down(self) -> Result<Ended, Died> {
-        // The `Giver` holds duplicates of the listening sockets, which must refuse clients from now on.
-        drop(self.giver);
+    pub async fn shut_down(self) -> Result<ShutdownSummary, ThreadDied> {
+        // The `TakeoverSender` holds duplicates of the listening sockets, which must refuse clients from now on.
+        drop(self.takeover_sender);
         if let Some(devices) = &self.devices {
-            devices.end().await;
+            devices.begin_shutdown().await;
         }
         let ended = self.running.shut_down().await;
         if self.export.is_accepting() {
@@ -235,27 +241,27 @@ impl ExportServer {
 
 impl fmt::Debug for ExportServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ExportServer").field(&self.places).finish()
+        f.debug_tuple("ExportServer").field(&self.addresses).finish()
     }
 }
 
 /// An export whose sockets are bound but whose threads have not started yet.
-pub(crate) struct Parts {
+pub(crate) struct BoundExport {
     pub(crate) settings: Settings,
     pub(crate) frontends: Vec<Box<dyn Frontend>>,
-    pub(crate) places: Vec<Listen>,
+    pub(crate) addresses: Vec<ListenAddress>,
     control: Option<Listener>,
     takeover: Option<Listener>,
     /// Duplicates of the listening sockets, to be passed to the next process in a take-over.
-    listeners: Vec<Passed>,
+    listeners: Vec<PassedListener>,
 }
 
-impl Parts {
+impl BoundExport {
     /// Binds all sockets and creates the frontends. Listeners in `passed`, inherited from the old process, are reused.
-    pub(crate) fn bind(export: Arc<Shared>, mut passed: Vec<Passed>) -> Result<Parts, ExportError> {
+    pub(crate) fn bind(export: Arc<ExportState>, mut passed: Vec<PassedListener>) -> Result<BoundExport, ExportError> {
         let config = &export.config;
         if config.listen.is_empty() {
-            return Err(ExportError::NowhereToListen);
+            return Err(ExportError::NoListenAddress);
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = config.threads.unwrap_or((cores / 2).clamp(1, THREADS_DEFAULT_MAX));
@@ -265,54 +271,57 @@ impl Parts {
         let mut frontends = Vec::<Box<dyn Frontend>>::new();
         let mut places = Vec::new();
         let mut listeners = Vec::new();
-        let mut bind = |place: &Listen, access| {
+        let mut bind = |place: &ListenAddress, access| {
             let mut listener =
                 Listener::inherit(place, &mut passed).map_or_else(|| Listener::bind(place, access), Ok)?;
-            listener.is_lasting = export.shares_sockets.clone();
+            listener.is_persistent = export.shares_sockets.clone();
             listeners.push(
                 listener
-                    .pass(place)
+                    .duplicate(place)
                     .map_err(|error| ListenError::Io(place.clone(), error))?,
             );
             Ok::<_, ListenError>(listener)
         };
         for place in &config.listen {
             let listener = bind(place, config.access.socket)?;
-            places.push(listener.place().clone());
-            frontends.push(Box::new(nbd::Port::new(export.clone(), listener)));
+            places.push(listener.local_address().clone());
+            frontends.push(Box::new(nbd::Acceptor::new(export.clone(), listener)));
         }
         let mut control = None;
         if let Some(dir) = &config.dir {
-            control = Some(bind(&Listen::Unix(dir.join(CONTROL_SOCKET)), SocketAccess::default())?);
+            control = Some(bind(
+                &ListenAddress::Unix(dir.join(CONTROL_SOCKET)),
+                SocketAccess::default(),
+            )?);
             frontends.push(Box::new(vhost::Sockets::new(export.clone(), dir.join("vhost"))));
         }
         if config.block_devices {
-            frontends.push(Box::new(block::Port(export.clone())));
+            frontends.push(Box::new(block::Spawner(export.clone())));
         }
         let takeover = takeover::socket_of(&config.listen)
-            .filter(|_| config.hands_over)
+            .filter(|_| config.allows_takeover)
             .and_then(|path| {
-                let bound = bind(&Listen::Unix(path), SocketAccess::default());
+                let bound = bind(&ListenAddress::Unix(path), SocketAccess::default());
                 bound
                     .inspect_err(|error| tracing::warn!("no process can take this export over: {error}"))
                     .ok()
             });
         if config.takes_over {
-            frontends.push(Box::new(takeover::Port(export.clone())));
+            frontends.push(Box::new(takeover::Spawner(export.clone())));
         }
         let settings = Settings {
             threads,
             busy_poll: config.busy_poll,
             snapshot_cache: config.snapshot_cache,
             keys: config.keys.clone(),
-            socket: places.iter().find_map(Listen::path).map(PathBuf::from),
-            checks_certificates: places.iter().any(|place| matches!(place, Listen::Tcp(_))),
+            socket: places.iter().find_map(ListenAddress::path).map(PathBuf::from),
+            checks_certificates: places.iter().any(|place| matches!(place, ListenAddress::Tcp(_))),
             ..Settings::default()
         };
-        Ok(Parts {
+        Ok(BoundExport {
             settings,
             frontends,
-            places,
+            addresses: places,
             control,
             takeover,
             listeners,

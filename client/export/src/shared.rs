@@ -13,12 +13,12 @@ use tokio::sync::{RwLock, watch};
 use crate::ExportConfig;
 use crate::access::volume_of;
 use crate::guests::Roster;
-use crate::listen::Passed;
+use crate::listen::PassedListener;
 use crate::nbd::Admission;
-use crate::takeover::{Channel, Members};
+use crate::takeover::{Channel, ConnectionRegistry};
 use crate::vhost;
 
-pub(crate) struct Shared {
+pub(crate) struct ExportState {
     pub(crate) config: ExportConfig,
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
@@ -26,10 +26,10 @@ pub(crate) struct Shared {
     /// Address of the frontend that owns the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
     /// Address of the frontend that starts block device connections.
-    pub(crate) block_port: OnceLock<Address>,
+    pub(crate) block_spawner: OnceLock<Address>,
     /// Address of the frontend that adopts connections from the old process in a take-over.
-    pub(crate) takeover_port: OnceLock<Address>,
-    pub(crate) members: Members,
+    pub(crate) takeover_spawner: OnceLock<Address>,
+    pub(crate) connections: ConnectionRegistry,
     /// Whether this process accepts connections and control requests and maintains the export's files. During a
     /// take-over only one process does (T1).
     pub(crate) accepts: watch::Sender<bool>,
@@ -44,18 +44,18 @@ pub(crate) struct Shared {
     refused: Counter,
 }
 
-impl Shared {
-    pub(crate) fn new(config: ExportConfig) -> Shared {
-        Shared {
+impl ExportState {
+    pub(crate) fn new(config: ExportConfig) -> ExportState {
+        ExportState {
             roster: Arc::new(Roster::new(config.libvirt.as_ref())),
             freeze_failures: counter!("cairn_export_freeze_failures_total"),
             config,
             admission: Mutex::default(),
 
             vhost_sockets: OnceLock::new(),
-            block_port: OnceLock::new(),
-            takeover_port: OnceLock::new(),
-            members: Members::default(),
+            block_spawner: OnceLock::new(),
+            takeover_spawner: OnceLock::new(),
+            connections: ConnectionRegistry::default(),
             accepts: watch::Sender::new(true),
             shares_sockets: Arc::default(),
             control_calls: Arc::default(),
@@ -81,7 +81,7 @@ impl Shared {
     }
 
     /// Starts accepting connections. `sockets` are the vhost-user listeners inherited from the old process.
-    pub(crate) fn begin_accepting(&self, sockets: Vec<Passed>) {
+    pub(crate) fn begin_accepting(&self, sockets: Vec<PassedListener>) {
         vhost::take_sockets(self, sockets);
         self.accepts.send_replace(true);
     }
@@ -125,16 +125,16 @@ impl Shared {
 }
 
 /// Guard that increments a gauge on creation and decrements it on drop.
-pub(crate) struct Counted(Gauge);
+pub(crate) struct GaugeGuard(Gauge);
 
-impl Counted {
-    pub(crate) fn new(gauge: &Gauge) -> Counted {
+impl GaugeGuard {
+    pub(crate) fn new(gauge: &Gauge) -> GaugeGuard {
         gauge.increment(1);
-        Counted(gauge.clone())
+        GaugeGuard(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.decrement(1);
     }

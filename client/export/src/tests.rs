@@ -15,15 +15,15 @@ use std::process::Command as Process;
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut};
-use cairn_client::driver::Ended;
+use cairn_client::driver::ShutdownSummary;
 use cairn_client::driver::limits::GUEST_BYTES_MAX;
 use cairn_client::driver::testing::{BOUND, HOST, Rig, SIZE, Shared, wait};
 use cairn_proto::ids::VolumeId;
 use cairn_testkit::tools;
 
 use self::client::*;
-use crate::server::Parts;
-use crate::{ExportConfig, Listen};
+use crate::server::BoundExport;
+use crate::{ExportConfig, ListenAddress};
 
 /// An export with two volumes, a unix socket and a TCP port.
 struct World {
@@ -50,12 +50,12 @@ impl World {
     fn of(identity: cairn_trust::Identity, mut config: ExportConfig) -> World {
         let dir = tempfile::tempdir().unwrap();
         config.listen = vec![
-            Listen::Unix(dir.path().join("sock")),
-            Listen::Tcp("127.0.0.1:0".parse().unwrap()),
+            ListenAddress::Unix(dir.path().join("sock")),
+            ListenAddress::Tcp("127.0.0.1:0".parse().unwrap()),
         ];
         config.threads.get_or_insert(1);
-        let parts = Parts::bind(crate::shared::Shared::new(config).into(), Vec::new()).unwrap();
-        let Listen::Tcp(address) = parts.places[1] else {
+        let parts = BoundExport::bind(crate::shared::ExportState::new(config).into(), Vec::new()).unwrap();
+        let ListenAddress::Tcp(address) = parts.addresses[1] else {
             unreachable!()
         };
         let rig = Rig::start(identity, &parts.settings, parts.frontends);
@@ -104,13 +104,13 @@ fn a_volume_is_open_from_the_choice_of_the_export_to_the_last_connections_end() 
     let world = World::start();
     let mut first = world.client();
     let second = world.client();
-    world.wait_told("open disk");
+    world.wait_for_event("open disk");
     drop(second);
     first.write_at(0, &[1; 4096]);
     assert_eq!(world.count("close"), 0);
     first.send(DISC, 0, 0, 0, &[]);
     assert!(first.is_closed());
-    world.wait_told("close");
+    world.wait_for_event("close");
     wait("the volume is closed", || world.shared().closing.is_empty());
 
     // Whoever comes while it is being closed waits until it can be opened again.
@@ -157,7 +157,7 @@ fn an_unknown_export_is_refused_and_an_open_one_needs_no_metadata_server() {
     assert!(try_go("none").unwrap_err().contains("no such volume"));
     assert!(try_go("").unwrap_err().contains("no such volume"));
     let _open = world.client();
-    world.wait_told("open disk");
+    world.wait_for_event("open disk");
     world.change(|shared| shared.meta_down = true);
     try_go("disk").unwrap();
 }
@@ -202,7 +202,7 @@ fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
     let mut idle = world.client();
     world.change(|shared| shared.hold = true);
     client.send(WRITE, 1, 0, 4096, &[6; 4096]);
-    world.wait_told("write 0+4096");
+    world.wait_for_event("write 0+4096");
     let ended = world.shut_down();
     assert!(idle.is_closed());
     client.send(WRITE, 2, 4096, 4096, &[6; 4096]);
@@ -211,12 +211,12 @@ fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
     assert!(client.is_closed(), "what came too late is not answered");
     assert_eq!(
         ended.join().unwrap(),
-        Ok(Ended {
+        Ok(ShutdownSummary {
             unfinished: 0,
             unreleased: 0
         })
     );
-    assert!(world.shared().told.contains(&"close".to_string()));
+    assert!(world.shared().events.contains(&"close".to_string()));
     assert!(!world.socket().exists(), "the socket's file is gone");
 }
 

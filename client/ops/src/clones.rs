@@ -6,10 +6,10 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::{MetaClient, admin};
 use cairn_proto::units::ByteSize;
 
-use crate::limits::{ASK_INTERVAL, FLATTEN_STALL_BOUND};
+use crate::limits::{FLATTEN_STALL_BOUND, JOB_POLL_INTERVAL};
 use crate::transfer::Session;
 use crate::volumes::{failed, look_up};
-use crate::{Failure, Kind, Ops};
+use crate::{Failure, FailureKind, Ops};
 
 /// Creates a clone of the snapshot `source`. Repeating the request succeeds, until a guest has used the clone.
 pub async fn create(
@@ -18,14 +18,14 @@ pub async fn create(
     volume: admin::CreateVolumeRequest,
 ) -> Result<admin::Volume, Failure> {
     let doing = format!("create volume `{}`", volume.name);
-    let answer = meta
+    let response = meta
         .clone_volume(admin::CloneVolumeRequest {
             present_state: false,
             source: Some(source),
             volume: Some(volume),
         })
         .await;
-    answer.map_err(|error| failed(meta, doing, &error))
+    response.map_err(|error| failed(meta, doing, &error))
 }
 
 /// Makes a clone independent of its origin snapshot. If `wait` is false, starts the flatten and returns without waiting
@@ -57,22 +57,22 @@ pub(crate) async fn follow(
     let mut reached = 0;
     let mut moved = Instant::now();
     loop {
-        let answer = ops
+        let response = ops
             .meta
             .flatten_volume(admin::FlattenVolumeRequest {
                 volume: VolumeSelector::id(clone.id),
             })
             .await;
-        let answer =
-            answer.map_err(
+        let response =
+            response.map_err(
                 |error| match failed(&ops.meta, format!("flatten volume `{}`", clone.name), &error) {
-                    silent if silent.kind == Kind::Unreachable => {
-                        silent.hint(format!("`cairn volume flatten {}` goes on from here.", clone.name))
+                    unreachable if unreachable.kind == FailureKind::Unreachable => {
+                        unreachable.hint(format!("`cairn volume flatten {}` goes on from here.", clone.name))
                     }
                     refused => refused,
                 },
             )?;
-        let volume = answer.volume.unwrap_or_default();
+        let volume = response.volume.unwrap_or_default();
         if volume.origin.is_none() || !wait {
             return Ok(volume);
         }
@@ -80,18 +80,18 @@ pub(crate) async fn follow(
             drop(held.take());
             held = Some(session.attach(&volume.name).await?);
         }
-        if answer.flattened_bytes > reached {
-            (reached, moved) = (answer.flattened_bytes, Instant::now());
+        if response.flattened_bytes > reached {
+            (reached, moved) = (response.flattened_bytes, Instant::now());
         } else if moved.elapsed() > FLATTEN_STALL_BOUND {
             let what = format!(
                 "volume `{}` can be used, but its flatten stands still at {}",
                 volume.name,
                 ByteSize(reached)
             );
-            return Err(Failure::new(Kind::Unreachable, what)
+            return Err(Failure::new(FailureKind::Unreachable, what)
                 .hint("The cluster keeps trying. See `cairn status` for missing, full or damaged devices."));
         }
-        meter.reach(answer.flattened_bytes);
-        tokio::time::sleep(ASK_INTERVAL).await;
+        meter.set_position(response.flattened_bytes);
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
     }
 }

@@ -8,7 +8,7 @@ use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::transfer::{self, Session};
-use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_if_there, name_taken};
+use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_optional, name_taken};
 use crate::{Failure, Ops, clones, snapshots};
 
 /// Parameters of a volume copy.
@@ -34,7 +34,7 @@ pub struct CopyJob {
 
 /// The result of a copy.
 #[derive(Clone, Debug)]
-pub struct Copied {
+pub struct CopyResult {
     /// The new volume.
     pub volume: admin::Volume,
     /// The bytes of data that this process has written; `None` if the cluster has moved the data.
@@ -47,7 +47,7 @@ pub struct Copied {
 ///
 /// # Errors
 /// The target name is taken, a guest is using a source that this process must read, or the cluster refuses a request.
-pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
+pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
     let meta = &ops.meta;
     let snapshot = match args.source.parse() {
         Ok(name) => Some(snapshots::find(meta, &name).await?),
@@ -83,9 +83,9 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
     let inherited = source.profile.as_deref().filter(|_| args.failure_domain.is_none());
     let request = crate::volumes::with_profile(request, args.profile.as_deref().or(inherited));
     let is_smaller = request.size_bytes < size.0;
-    let earlier = look_up_if_there(meta, "copy", &args.target).await?;
+    let earlier = look_up_optional(meta, "copy", &args.target).await?;
     let (volume, copied_bytes) = if source.key.is_none() && request.kek.is_none() && !is_smaller {
-        (by_cluster(ops, args, snapshot, request, earlier).await?, None)
+        (copy_in_cluster(ops, args, snapshot, request, earlier).await?, None)
     } else if earlier.is_some() {
         return Err(name_taken(&args.target));
     } else if args.no_wait {
@@ -99,7 +99,7 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
         let (volume, written) = copied.await?;
         (volume, Some(written))
     };
-    Ok(Copied {
+    Ok(CopyResult {
         volume,
         copied_bytes,
         is_smaller,
@@ -108,7 +108,7 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
 
 /// Lets the cluster make the copy, by snapshot, clone and flatten. `earlier` is an existing volume with the target's
 /// name; if an interrupted run created it, that copy is resumed.
-async fn by_cluster(
+async fn copy_in_cluster(
     ops: &Ops,
     args: &CopyJob,
     snapshot: Option<admin::Snapshot>,
@@ -118,10 +118,10 @@ async fn by_cluster(
     let meta = &ops.meta;
     let copy = match snapshot {
         // A second request for the same clone returns the first clone.
-        Some(snapshot) => clones::create(meta, snapshots::exactly(&snapshot), request).await?,
+        Some(snapshot) => clones::create(meta, snapshots::by_id(&snapshot), request).await?,
         None => {
             let passing = match &earlier {
-                Some(earlier) => find_passing(ops, args, earlier, &request).await?,
+                Some(earlier) => find_temporary_snapshot(ops, args, earlier, &request).await?,
                 None => {
                     snapshots::take_temporary(
                         ops,
@@ -134,10 +134,10 @@ async fn by_cluster(
             };
             let copy = match earlier {
                 Some(earlier) => Ok(earlier),
-                None => clones::create(meta, snapshots::exactly(&passing), request).await,
+                None => clones::create(meta, snapshots::by_id(&passing), request).await,
             };
             let delete = admin::DeleteSnapshotsRequest {
-                snapshots: vec![snapshots::exactly(&passing)],
+                snapshots: vec![snapshots::by_id(&passing)],
                 when_unused: true,
                 ..Default::default()
             };
@@ -154,7 +154,7 @@ const COPY_LABEL: &str = "cairn/copy-to";
 
 /// Finds the temporary snapshot that an interrupted run of this copy took. Fails with "name taken" unless the existing
 /// volume `earlier` is still a clone of that snapshot.
-async fn find_passing(
+async fn find_temporary_snapshot(
     ops: &Ops,
     args: &CopyJob,
     earlier: &admin::Volume,
@@ -168,7 +168,7 @@ async fn find_passing(
     };
     let all = snapshots::all(&ops.meta, Some(&args.source)).await?;
     let passing = all.into_iter().find(is_it).ok_or_else(|| name_taken(&args.target))?;
-    ops.say(format!(
+    ops.notify(format!(
         "resuming the copy of {} as it was at {}; the copy lacks later writes",
         args.source,
         utc(passing.taken_unix_ms)

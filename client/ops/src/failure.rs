@@ -9,7 +9,7 @@ use serde_json::json;
 /// Kinds of failure. The numbers and texts are stable: programs rely on them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
-pub enum Kind {
+pub enum FailureKind {
     /// Any failure that fits no other category.
     Failed = 1,
     /// The command line or the configuration file is wrong.
@@ -32,7 +32,7 @@ pub enum Kind {
     Denied = 10,
 }
 
-impl Kind {
+impl FailureKind {
     /// Returns the process exit code for this kind of failure.
     pub fn exit_code(self) -> u8 {
         self as u8
@@ -41,16 +41,16 @@ impl Kind {
     /// Returns the name of this kind of failure in JSON output.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Failed => "failed",
-            Kind::Usage => "usage",
-            Kind::NotFound => "not_found",
-            Kind::Exists => "exists",
-            Kind::Unreachable => "unreachable",
-            Kind::Refused => "refused",
-            Kind::Occupied => "occupied",
-            Kind::Unhealthy => "unhealthy",
-            Kind::Damaged => "damaged",
-            Kind::Denied => "denied",
+            FailureKind::Failed => "failed",
+            FailureKind::Usage => "usage",
+            FailureKind::NotFound => "not_found",
+            FailureKind::Exists => "exists",
+            FailureKind::Unreachable => "unreachable",
+            FailureKind::Refused => "refused",
+            FailureKind::Occupied => "occupied",
+            FailureKind::Unhealthy => "unhealthy",
+            FailureKind::Damaged => "damaged",
+            FailureKind::Denied => "denied",
         }
     }
 }
@@ -59,31 +59,31 @@ impl Kind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// Machine-readable category of the failure; determines the exit code.
-    pub kind: Kind,
+    pub kind: FailureKind,
     /// Human-readable message that names the failed operation and its object.
-    pub what: String,
+    pub message: String,
     /// Advice to the user on how to proceed.
     pub hint: Option<String>,
 }
 
 impl Failure {
     /// Creates a failure without a hint.
-    pub fn new(kind: Kind, what: impl Into<String>) -> Failure {
+    pub fn new(kind: FailureKind, what: impl Into<String>) -> Failure {
         Failure {
             kind,
-            what: what.into(),
+            message: what.into(),
             hint: None,
         }
     }
 
-    /// Creates a failure of kind [`Kind::Usage`].
+    /// Creates a failure of kind [`FailureKind::Usage`].
     pub fn usage(what: impl Into<String>) -> Failure {
-        Failure::new(Kind::Usage, what)
+        Failure::new(FailureKind::Usage, what)
     }
 
-    /// Creates a failure of kind [`Kind::Failed`].
+    /// Creates a failure of kind [`FailureKind::Failed`].
     pub fn failed(what: impl Into<String>) -> Failure {
-        Failure::new(Kind::Failed, what)
+        Failure::new(FailureKind::Failed, what)
     }
 
     /// Creates the failure for an I/O error while writing the file at `path`.
@@ -128,7 +128,7 @@ impl Failure {
                     _ => format!("{}\n  `cairn status` shows who is missing.", error.message),
                 })
             }
-            _ if error.is_about_access() => Failure::new(kind, &error.message),
+            _ if error.is_access_error() => Failure::new(kind, &error.message),
             _ => Failure::new(kind, format!("can't {doing}: {error}")),
         }
     }
@@ -143,7 +143,7 @@ impl Failure {
 
     /// Returns the failure as a JSON object, for machine-readable output.
     pub fn to_json(&self) -> serde_json::Value {
-        json!({ "error": { "kind": self.kind.name(), "message": self.what, "hint": self.hint } })
+        json!({ "error": { "kind": self.kind.name(), "message": self.message, "hint": self.hint } })
     }
 }
 
@@ -153,9 +153,9 @@ const MAJORITY: &str = "a majority of them must run and reach each other, `cairn
 const OTHER_CLUSTER: &str =
     "Is the cluster running? `cairn dev` starts one here; --credential or --config name another one.";
 
-fn kind_of(code: Code) -> Kind {
+fn kind_of(code: Code) -> FailureKind {
     match code {
-        Code::InvalidArgument | Code::InvalidName | Code::InvalidSize | Code::InvalidMember => Kind::Usage,
+        Code::InvalidArgument | Code::InvalidName | Code::InvalidSize | Code::InvalidMember => FailureKind::Usage,
         Code::VolumeNotFound
         | Code::SnapshotNotFound
         | Code::BackupNotFound
@@ -165,12 +165,12 @@ fn kind_of(code: Code) -> Kind {
         | Code::ExportNotFound
         | Code::ProfileNotFound
         | Code::TenantNotFound
-        | Code::PrincipalNotFound => Kind::NotFound,
-        Code::NameTaken => Kind::Exists,
-        Code::BackupDamaged => Kind::Damaged,
-        Code::StoreDenied => Kind::Denied,
-        Code::StoreUnreachable => Kind::Unreachable,
-        Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
+        | Code::PrincipalNotFound => FailureKind::NotFound,
+        Code::NameTaken => FailureKind::Exists,
+        Code::BackupDamaged => FailureKind::Damaged,
+        Code::StoreDenied => FailureKind::Denied,
+        Code::StoreUnreachable => FailureKind::Unreachable,
+        Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => FailureKind::Unreachable,
         Code::VolumeAttached
         | Code::Checked
         | Code::HasClones
@@ -216,38 +216,42 @@ fn kind_of(code: Code) -> Kind {
         | Code::MemberChangePending
         | Code::MemberNeeded
         | Code::KeyNotUsed
-        | Code::FeatureLevel => Kind::Refused,
-        Code::Unauthenticated | Code::Denied | Code::ForeignCluster | Code::Impostor => Kind::Denied,
-        _ => Kind::Failed,
+        | Code::FeatureLevel => FailureKind::Refused,
+        Code::Unauthenticated | Code::Denied | Code::ForeignCluster | Code::Impostor => FailureKind::Denied,
+        _ => FailureKind::Failed,
     }
 }
 
-impl From<cairn_offsite::Error> for Failure {
-    fn from(cairn_offsite::Error { kind, what, hint }: cairn_offsite::Error) -> Failure {
-        use cairn_offsite::ErrorKind;
+impl From<cairn_backup::Error> for Failure {
+    fn from(cairn_backup::Error { kind, what, hint }: cairn_backup::Error) -> Failure {
+        use cairn_backup::ErrorKind;
         let kind = match kind {
-            ErrorKind::Failed => Kind::Failed,
-            ErrorKind::Usage => Kind::Usage,
-            ErrorKind::NotFound => Kind::NotFound,
-            ErrorKind::Exists => Kind::Exists,
-            ErrorKind::Unreachable => Kind::Unreachable,
+            ErrorKind::Failed => FailureKind::Failed,
+            ErrorKind::Usage => FailureKind::Usage,
+            ErrorKind::NotFound => FailureKind::NotFound,
+            ErrorKind::Exists => FailureKind::Exists,
+            ErrorKind::Unreachable => FailureKind::Unreachable,
             ErrorKind::Refused
             | ErrorKind::StoreMissing
             | ErrorKind::StoreBehind
             | ErrorKind::WrongKek
             | ErrorKind::NewerFormat
             | ErrorKind::TakenOver
-            | ErrorKind::Overtaken => Kind::Refused,
-            ErrorKind::Damaged => Kind::Damaged,
-            ErrorKind::Denied => Kind::Denied,
+            | ErrorKind::Superseded => FailureKind::Refused,
+            ErrorKind::Damaged => FailureKind::Damaged,
+            ErrorKind::Denied => FailureKind::Denied,
         };
-        Failure { kind, what, hint }
+        Failure {
+            kind,
+            message: what,
+            hint,
+        }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cairn: {}", self.what)?;
+        write!(f, "cairn: {}", self.message)?;
         match &self.hint {
             Some(hint) => write!(f, "\n  {hint}"),
             None => Ok(()),
@@ -299,7 +303,7 @@ mod tests {
 
     #[test]
     fn every_kind_has_its_own_code_and_name() {
-        use Kind::*;
+        use FailureKind::*;
         let kinds = [
             Failed,
             Usage,

@@ -23,7 +23,7 @@ use cairn_api::MetaClient;
 use cairn_api::client::Boxed;
 use cairn_client::keys::Keks;
 use cairn_trust::Credential;
-pub use failure::{Failure, Kind};
+pub use failure::{Failure, FailureKind};
 
 /// The context that every job needs: metadata client, credential, keys and progress observer. Clones of this value
 /// share their connections.
@@ -45,7 +45,7 @@ pub struct Ops {
 /// and never cancel.
 pub trait Observer: Send + Sync {
     /// Receives a human-readable status message, such as the reason why the job is waiting.
-    fn say(&self, _message: &str) {}
+    fn notify(&self, _message: &str) {}
 
     /// Starts progress reporting for one stage of a job. The stage ends when the returned `Meter` is dropped.
     fn progress(&self, _what: &str, _total_bytes: Option<u64>) -> Meter {
@@ -65,19 +65,19 @@ pub trait Observer: Send + Sync {
 /// Receives progress updates for one stage of a job.
 pub trait Progress: Send {
     /// Reports that the stage has completed `bytes` bytes in total.
-    fn reach(&mut self, bytes: u64);
+    fn set_position(&mut self, bytes: u64);
 }
 
 /// Handle for reporting the progress of one stage of a job.
 pub type Meter = Box<dyn Progress>;
 
 impl Progress for () {
-    fn reach(&mut self, _: u64) {}
+    fn set_position(&mut self, _: u64) {}
 }
 
 impl Ops {
-    fn say(&self, message: impl ToString) {
-        self.observer.say(&message.to_string());
+    fn notify(&self, message: impl ToString) {
+        self.observer.notify(&message.to_string());
     }
 
     fn meter(&self, what: &str, total_bytes: Option<u64>) -> Meter {

@@ -44,12 +44,12 @@ pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
 /// QEMU.
 pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
 /// Time for which a command waits for an export to detect that a disconnected guest's process has exited.
-pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a job waits for a volume that is in use, in case its user is just exiting.
 pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a job checks whether a volume has become free.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a job polls the metadata servers for progress.
-pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const JOB_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after which a job explains to the user why a snapshot or rollback is slow.
 pub(crate) const TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);

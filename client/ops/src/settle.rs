@@ -58,7 +58,7 @@ pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstac
         }
         let minds_import = volume.importing && matches!(obstacle, Obstacle::Import | Obstacle::Both);
         let minds_holder = minds_import || matches!(obstacle, Obstacle::Holder | Obstacle::Both);
-        let words = match holder {
+        let message = match holder {
             Some(holder) if minds_holder && holder.command && ended != Some(false) => {
                 format!(
                     "waiting for {} to end, or for the cluster to notice its death",
@@ -68,9 +68,9 @@ pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstac
             None if minds_import => format!("waiting for the cluster to undo an import into volume `{name}`"),
             _ => return Ok(volume),
         };
-        if words != said {
-            ops.say(&words);
-            said = words;
+        if message != said {
+            ops.notify(&message);
+            said = message;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -10,7 +10,7 @@ use cairn_api::{MetaClient, admin};
 use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME, TIMEOUT_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::failed;
-use crate::{Failure, Kind, Ops};
+use crate::{Failure, FailureKind, Ops};
 
 /// The full name of a snapshot, written as `VOLUME@NAME`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,7 +24,7 @@ pub struct SnapshotName {
 impl SnapshotName {
     /// Parses `other` (`NAME` or `VOLUME@NAME`) as a snapshot of the volume named in `source`. Fails if it names
     /// another volume.
-    pub(crate) fn beside(source: &str, other: &str) -> Result<SnapshotName, Failure> {
+    pub(crate) fn parse_sibling(source: &str, other: &str) -> Result<SnapshotName, Failure> {
         let volume = source.split_once('@').map_or(source, |(volume, _)| volume);
         match other.split_once('@').unwrap_or((volume, other)) {
             (same, name) if same == volume => Ok(SnapshotName {
@@ -59,8 +59,8 @@ impl fmt::Display for SnapshotName {
 
 /// Lists the snapshots and bookmarks of `volume`, or of all volumes if it is `None`.
 pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
-    let answer = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
-    Ok(answer
+    let response = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
+    Ok(response
         .map_err(|error| failed(meta, "look for snapshots".into(), &error))?
         .snapshots)
 }
@@ -70,7 +70,7 @@ pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a a
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
         .ok_or_else(|| {
-            Failure::new(Kind::NotFound, format!("there is no snapshot {name}"))
+            Failure::new(FailureKind::NotFound, format!("there is no snapshot {name}"))
                 .hint(format!("`cairn snapshot list {}` shows those that exist.", name.volume))
         })
 }
@@ -81,7 +81,7 @@ pub async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<admin::Snaps
 }
 
 /// Returns a selector that identifies a snapshot by name.
-pub fn named(name: &SnapshotName) -> admin::SnapshotSelector {
+pub fn by_name(name: &SnapshotName) -> admin::SnapshotSelector {
     admin::SnapshotSelector {
         volume: VolumeSelector::name(&name.volume),
         name: name.name.clone(),
@@ -90,7 +90,7 @@ pub fn named(name: &SnapshotName) -> admin::SnapshotSelector {
 }
 
 /// Returns a selector that identifies `snapshot` by id, so that it stays valid if another snapshot takes over the name.
-pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
+pub fn by_id(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
     admin::SnapshotSelector {
         volume: VolumeSelector::id(snapshot.volume_id),
         name: String::new(),
@@ -99,12 +99,12 @@ pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
 }
 
 /// Awaits `call`. If it is slow, notifies the user that it is waiting for the volume's client and replicas.
-pub async fn explained<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
+pub async fn with_wait_notice<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
     let mut call = std::pin::pin!(call);
-    if let Ok(answer) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
-        return answer;
+    if let Ok(response) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
+        return response;
     }
-    ops.say("waiting for the volume's client and its replicas: this takes a minute if that client's host has died");
+    ops.notify("waiting for the volume's client and its replicas: this takes a minute if that client's host has died");
     call.await
 }
 
@@ -127,14 +127,14 @@ pub async fn take(
         look_up_settled(ops, "take a snapshot of", &name.volume, Obstacle::Import).await?;
     }
     let request = admin::CreateSnapshotsRequest {
-        snapshots: names.iter().map(named).collect(),
+        snapshots: names.iter().map(by_name).collect(),
         id: request_id(),
         labels,
         freeze,
         lifetime_ms: lifetime.map(|it| it.as_millis().try_into().unwrap_or(u64::MAX)),
     };
-    let answer = explained(ops, ops.meta.take_snapshots(request, timeout)).await;
-    Ok(answer
+    let response = with_wait_notice(ops, ops.meta.take_snapshots(request, timeout)).await;
+    Ok(response
         .map_err(|error| failed(&ops.meta, "take the snapshot".into(), &error))?
         .snapshots)
 }

@@ -5,34 +5,34 @@ use cairn_api::{ClientError, Code, MetaClient, admin};
 use cairn_proto::units::ByteSize;
 
 use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
-use crate::{Failure, Kind};
+use crate::{Failure, FailureKind};
 
 /// Name of the key-encryption key used when the user specifies none.
 pub const DEFAULT_KEK: &str = "default";
 
 /// Fetches the volume called `name`. `verb` is used in the error message: "can't VERB volume …".
 pub async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<admin::Volume, Failure> {
-    let answer = meta.get_volume(VolumeSelector::name(name).into()).await;
-    match answer.map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error)) {
-        Err(failure) if failure.kind == Kind::NotFound && name.contains('@') => {
+    let response = meta.get_volume(VolumeSelector::name(name).into()).await;
+    match response.map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error)) {
+        Err(failure) if failure.kind == FailureKind::NotFound && name.contains('@') => {
             Err(failure.hint("A name with `@` is a snapshot: see `cairn snapshot --help`."))
         }
-        answer => answer,
+        response => response,
     }
 }
 
 /// Like [`look_up`], but returns `None` if the volume does not exist.
-pub async fn look_up_if_there(meta: &MetaClient, verb: &str, name: &str) -> Result<Option<admin::Volume>, Failure> {
+pub async fn look_up_optional(meta: &MetaClient, verb: &str, name: &str) -> Result<Option<admin::Volume>, Failure> {
     match look_up(meta, verb, name).await {
-        Err(failure) if failure.kind == Kind::NotFound => Ok(None),
+        Err(failure) if failure.kind == FailureKind::NotFound => Ok(None),
         found => found.map(Some),
     }
 }
 
 /// Returns the error for a new volume whose name is already in use.
 pub fn name_taken(name: &str) -> Failure {
-    let words = format!("there is a volume `{name}` already: choose another name");
-    Failure::new(Kind::Exists, words)
+    let message = format!("there is a volume `{name}` already: choose another name");
+    Failure::new(FailureKind::Exists, message)
 }
 
 /// Returns the full name that a new volume will get: qualified with `tenant`, or else with the credential's tenant if
@@ -114,21 +114,21 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
             [has.key.as_ref().map_or("", |key| &key.kek), wanted.kek()].map(or_none),
         ),
     ];
-    let is_asked =
+    let is_requested =
         |what| wanted.profile.is_empty() || !["--replicas", "--write-quorum", "--failure-domain"].contains(what);
     let differing = facts
         .iter()
-        .filter(|(what, [has, wanted])| has != wanted && is_asked(what));
+        .filter(|(what, [has, wanted])| has != wanted && is_requested(what));
     let differing = Vec::from_iter(differing.map(|(what, [has, wanted])| format!("{what} is {has}, not {wanted}")));
     if differing.is_empty() {
         return Ok(has);
     }
-    let words = format!(
+    let message = format!(
         "there is a volume `{}` already, and it differs: {}",
         has.name,
         differing.join("; ")
     );
-    Err(Failure::new(Kind::Exists, words).hint("Choose another name, or ask for what it is."))
+    Err(Failure::new(FailureKind::Exists, message).hint("Choose another name, or ask for what it is."))
 }
 
 /// Updates a volume, retrying briefly while it is in use.
@@ -137,20 +137,20 @@ pub async fn update(
     name: &str,
     request: admin::UpdateVolumeRequest,
 ) -> Result<admin::Volume, Failure> {
-    let answer = patiently(async || meta.update_volume(request.clone()).await).await;
-    answer.map_err(|error| failed(meta, format!("change volume `{name}`"), &error))
+    let response = retry_while_in_use(async || meta.update_volume(request.clone()).await).await;
+    response.map_err(|error| failed(meta, format!("change volume `{name}`"), &error))
 }
 
 /// Retries `call` for up to `IN_USE_TIMEOUT` while the volume or snapshot is in use, because its user may just be
 /// disconnecting.
-pub async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+pub async fn retry_while_in_use<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     let began = std::time::Instant::now();
     loop {
         match call().await {
             Err(error)
                 if matches!(error.code, Code::VolumeAttached | Code::SnapshotInUse)
                     && began.elapsed() < IN_USE_TIMEOUT => {}
-            answer => return answer,
+            response => return response,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

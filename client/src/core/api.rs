@@ -8,7 +8,6 @@ use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{
     ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
@@ -22,8 +21,9 @@ pub use cairn_proto::replication::{
     Amendment, ChangeOutcome, ConfigChange, Grant, GroupConfig, GroupPhase, GroupStatus, Lineage, MemberRole,
     MemberStatus, Move, Notice,
 };
-use cairn_proto::tasks::{Task, TaskAnswer};
+use cairn_proto::tasks::{Task, TaskResponse};
 use cairn_proto::units::ByteSize;
+use cairn_proto::volume_report::VolumeReport;
 
 use crate::fencing::api::{Arrival, GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
@@ -160,7 +160,7 @@ pub enum Event {
     },
     /// A response from the metadata servers. Every [`Action::Meta`] gets exactly one, which is `MetaError::Unreachable`
     /// if no server responded.
-    Meta(MetaAnswer),
+    Meta(MetaResponse),
     /// The client's credential was rotated to the key with this fingerprint. Must be delivered before any metadata
     /// response that names the new key.
     Rotated(Fingerprint),
@@ -239,7 +239,7 @@ pub enum Action {
     /// Notify the metadata servers of guests whose I/O is stalled, or no longer stalled. There is no response.
     Waits(Vec<WaitReport>),
     /// Send the response to an [`Event::Task`] without delay. Delivery is best effort.
-    Answer(TaskAnswer),
+    TaskResponse(TaskResponse),
     /// Log an event of a volume's replication protocol.
     Notice {
         /// The volume that the event concerns.
@@ -252,7 +252,7 @@ pub enum Action {
         /// The device that the message concerns.
         device: DeviceId,
         /// The human-readable log message.
-        words: String,
+        message: String,
     },
 }
 
@@ -266,7 +266,7 @@ pub struct MetaRequest {
     /// Cluster-wide id of the volume that the request concerns.
     pub id: VolumeId,
     /// The kind of request, with its arguments.
-    pub question: MetaCall,
+    pub call: MetaCall,
 }
 
 /// The kinds of request that the client core sends to the metadata servers.
@@ -291,7 +291,7 @@ pub enum MetaCall {
         revision: Revision,
         /// Revision of the snapshot table that every in-sync replica has. `None` unless each replica is synced through
         /// every snapshot's cut and has no pages left to remove.
-        told: Option<TableRevision>,
+        table_revision: Option<TableRevision>,
         /// The write number at which a snapshot would be cut now. The metadata servers use it to detect whether
         /// anything was written.
         next_write: Option<cairn_proto::ids::Seq>,
@@ -304,9 +304,9 @@ pub enum MetaCall {
         /// The change to commit.
         amendment: Amendment,
     },
-    /// Reports to recovering metadata servers that this client holds the volume. The response is [`MetaReply::Noted`]
+    /// Reports to recovering metadata servers that this client holds the volume. The response is [`MetaReply::HolderRecorded`]
     /// or [`MetaError::Superseded`].
-    Holding(Box<Holding>),
+    ReportHolder(Box<HolderState>),
     /// Fetches the volume's current group configurations and device addresses. The response is at least as recent as
     /// the request.
     Refresh,
@@ -338,18 +338,18 @@ pub enum MetaCall {
 
 /// The state that a volume's holder reports to metadata servers that are recovering lost metadata (rule 66).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Holding {
+pub struct HolderState {
     /// The signed capability that proves that this client was granted the volume.
     pub capability: Capability,
     /// Whether the holder is a repair worker.
     pub is_repair_worker: bool,
     /// The volume's descriptor and its committed group configurations.
-    pub volume: FoundVolume,
+    pub volume: VolumeReport,
 }
 
 /// A volume's descriptor, with the volume size recorded in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Described {
+pub struct SizedDescriptor {
     /// The signed record of the volume's settings that devices store for metadata recovery. Only the metadata servers
     /// interpret it.
     pub descriptor: Descriptor,
@@ -359,7 +359,7 @@ pub struct Described {
 
 /// The response of the metadata servers to a `MetaRequest`.
 #[derive(Clone, Debug)]
-pub struct MetaAnswer {
+pub struct MetaResponse {
     /// Id of the request to which this responds.
     pub request: MetaRequestId,
     /// The reply, or the reason why the request failed.
@@ -400,7 +400,7 @@ impl MetaCall {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChainEnd {
     /// The chain is complete: blocks that are in none of its snapshots read as zeroes.
-    Whole,
+    Complete,
     /// An origin of this size has not yet been restored by a metadata recovery. Reads that need it wait.
     Missing(ByteSize),
     /// An origin of this size is permanently lost. Reads that need it fail.
@@ -412,7 +412,7 @@ impl ChainEnd {
     /// that origin is permanently lost.
     pub fn of(origin_size: Option<ByteSize>, is_gone: bool) -> ChainEnd {
         match (origin_size, is_gone) {
-            (None, _) => ChainEnd::Whole,
+            (None, _) => ChainEnd::Complete,
             (Some(size), false) => ChainEnd::Missing(size),
             (Some(size), true) => ChainEnd::Gone(size),
         }
@@ -428,7 +428,7 @@ pub enum MetaReply {
         grant: Grant,
         /// The volume's descriptor as of the grant or later. For an encrypted volume it includes the key with which the
         /// holder writes.
-        described: Described,
+        descriptor: SizedDescriptor,
         /// The volume's snapshots and origin, as of the grant or later.
         lineage: Box<Lineage>,
         /// The configuration of each group, in order of the group index.
@@ -439,7 +439,7 @@ pub enum MetaReply {
     /// The release of the attachment was recorded.
     Detached,
     /// The recovering metadata servers have recorded this client as the holder.
-    Noted,
+    HolderRecorded,
     /// The volume's current state, in response to `Refresh` or `Amend`.
     Refreshed {
         /// The volume's current size.
@@ -621,11 +621,11 @@ pub struct Advice {
     /// Id of the volume that the response concerns.
     pub id: VolumeId,
     /// Whether a repair worker that holds the volume should release it.
-    pub give_way: bool,
+    pub should_release: bool,
     /// The latest generation granted for the volume.
     pub generation: Generation,
     /// Whether some group has a newer configuration than was reported, so that the holder should refetch them.
-    pub look: bool,
+    pub should_refresh: bool,
     /// Whether the metadata is being recovered, or the recovery has no record of this holder.
     pub recovering: bool,
     /// The current revision of the volume's descriptor.
@@ -681,7 +681,7 @@ pub enum AttachmentPhase {
     /// Not attached: there have been no operations yet, or only probes.
     Idle,
     /// The attachment has been requested from the metadata servers.
-    Asking,
+    Attaching,
     /// Attached with this generation. Each group reports its own readiness.
     Attached(Generation),
     /// A newer attachment has taken the volume over.

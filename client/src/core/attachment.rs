@@ -4,33 +4,33 @@ use std::collections::VecDeque;
 
 use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
-use cairn_proto::replication::{self, Coordinator, MetaQuery, MetaTold, OpToken, Operation, Renewal};
+use cairn_proto::replication::{self, Coordinator, MetaQuery, MetaQueryResult, OpToken, Operation, Renewal};
 use cairn_proto::units::ByteSize;
 
 use super::api::{
-    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, Lineage, MetaAnswer, MetaCall, MetaError, MetaReply,
-    MetaRequest, MetaRequestId, Notice, VolumeHandle,
+    Action, DeviceEntry, Grant, GroupConfig, HolderState, Lineage, MetaCall, MetaError, MetaReply, MetaRequest,
+    MetaRequestId, MetaResponse, Notice, SizedDescriptor, VolumeHandle,
 };
 use super::backoff::Backoff;
 use super::keys::Capabilities;
 use super::limits::GRANT_TIMEOUT;
-use super::phase::{Asker, Asking, Attachment, Phase};
-use super::recovery::Reported;
-use super::volume::{Closing, ClosingStep};
+use super::phase::{Attachment, PendingAttach, Phase, Requester};
+use super::recovery::RecoveryReport;
+use super::volume::{CloseState, ClosingStep};
 use super::{ClientCore, Device};
 use crate::fencing::Gate;
 use crate::volume::api::VolumeError;
 
 impl ClientCore {
     /// Moves a volume to `phase`, and closes the connections that only its previous phase used.
-    pub(super) fn enter(&mut self, handle: VolumeHandle, phase: Phase) {
+    pub(super) fn enter_phase(&mut self, handle: VolumeHandle, phase: Phase) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, phase);
-        self.leave(handle, former);
+        self.leave_phase(handle, former);
     }
 
     /// Closes the connections that only the phase `former` used. The volume must already be in its next phase.
-    fn leave(&mut self, handle: VolumeHandle, former: Phase) {
+    fn leave_phase(&mut self, handle: VolumeHandle, former: Phase) {
         match former {
             Phase::Attached(attachment) => {
                 self.leave_devices(handle, &attachment.devices);
@@ -41,57 +41,58 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn ask_meta(&mut self, handle: VolumeHandle, question: MetaCall) -> MetaRequestId {
+    pub(super) fn send_meta_request(&mut self, handle: VolumeHandle, call: MetaCall) -> MetaRequestId {
         let request = self.meta_request_id();
         let id = self.volumes[&handle].description.id;
         self.actions.push_back(Action::Meta(MetaRequest {
             request,
             volume: handle,
             id,
-            question,
+            call,
         }));
         request
     }
 
     /// Requests an attachment, which always gets a new generation (rule 1). The operations in `held` wait for it.
-    pub(super) fn ask_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
-        let question = match self.volumes[&handle].is_repair {
+    pub(super) fn request_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
+        let call = match self.volumes[&handle].is_repair {
             true => MetaCall::AttachForRepair,
             false => MetaCall::Attach,
         };
-        self.ask_attach_with(handle, question, held, None);
+        self.request_attach_with(handle, call, held, None);
     }
 
-    pub(super) fn ask_attach_with(
+    pub(super) fn request_attach_with(
         &mut self,
         handle: VolumeHandle,
-        question: MetaCall,
+        call: MetaCall,
         held: VecDeque<(OpToken, Operation)>,
-        former: Option<Box<Holding>>,
+        former: Option<Box<HolderState>>,
     ) {
-        let request = Some(self.ask_meta(handle, question.clone()));
-        let asking = Asking {
-            question,
+        let request = Some(self.send_meta_request(handle, call.clone()));
+        let attaching = PendingAttach {
+            call,
             request,
             retry_at: self.now,
             backoff: Backoff::default(),
             former,
             held,
         };
-        self.enter(handle, Phase::Asking(asking));
+        self.enter_phase(handle, Phase::Attaching(attaching));
     }
 
-    pub(super) fn meta_answered(&mut self, answer: MetaAnswer) {
+    pub(super) fn handle_meta_response(&mut self, response: MetaResponse) {
         let mut volumes = self.volumes.iter_mut();
-        let asker = volumes.find_map(|(handle, volume)| Some((*handle, volume.phase.take_request(answer.request)?)));
-        let Some((handle, asker)) = asker else {
-            return self.sources_answered(answer);
+        let requester =
+            volumes.find_map(|(handle, volume)| Some((*handle, volume.phase.take_request(response.request)?)));
+        let Some((handle, requester)) = requester else {
+            return self.handle_sources_response(response);
         };
         self.touched.insert(handle);
-        let result = self.believe(answer.result);
-        match asker {
-            Asker::Attach => self.attach_answered(handle, result),
-            Asker::Refresh => {
+        let result = self.filter_stale_reply(response.result);
+        match requester {
+            Requester::Attach => self.handle_attach_response(handle, result),
+            Requester::Refresh => {
                 let is_described = matches!(
                     result,
                     Ok(MetaReply::Refreshed {
@@ -99,19 +100,19 @@ impl ClientCore {
                         ..
                     })
                 );
-                self.refreshed(handle, result);
+                self.handle_refresh_response(handle, result);
                 self.release_ruling(handle, is_described);
             }
-            Asker::Coordinator => self.told_coordinator(handle, result),
-            Asker::Probe => self.told_probe(handle, result),
+            Requester::Coordinator => self.reply_to_coordinator(handle, result),
+            Requester::Probe => self.handle_probe_reply(handle, result),
             // The result doesn't matter: the members are already released, and the next grant does not depend on it.
-            Asker::Detach => self.closed(handle),
+            Requester::Detach => self.finish_close(handle),
         }
     }
 
-    fn attach_answered(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
+    fn handle_attach_response(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-        let Phase::Asking(asking) = &mut volume.phase else {
+        let Phase::Attaching(attaching) = &mut volume.phase else {
             unreachable!("the answer is to a question for the attachment")
         };
         match result {
@@ -120,44 +121,50 @@ impl ClientCore {
             }
             Ok(MetaReply::Attached {
                 grant,
-                described,
+                descriptor: described,
                 lineage,
                 groups,
                 devices,
             }) => {
-                let held = std::mem::take(&mut asking.held);
-                self.attached(handle, (grant, described, *lineage, groups, devices), held);
+                let held = std::mem::take(&mut attaching.held);
+                self.handle_attached(handle, (grant, described, *lineage, groups, devices), held);
             }
             Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
-                self.refused(handle, why)
+                self.handle_refusal(handle, why)
             }
-            Err(MetaError::Superseded(seen)) => match (&asking.question, asking.former.clone()) {
+            Err(MetaError::Superseded(seen)) => match (&attaching.call, attaching.former.clone()) {
                 // Report the former attachment. This is refused too, unless a recovery had merely lost the record of
                 // the holder (rule 66). Each further recovery loses it again.
                 (MetaCall::Renew, Some(former)) => {
-                    (asking.question, asking.retry_at) = (MetaCall::Holding(former), self.now);
+                    (attaching.call, attaching.retry_at) = (MetaCall::ReportHolder(former), self.now);
                 }
                 _ => self.notice(handle, Notice::Fenced { seen }),
             },
-            Ok(MetaReply::Noted) => (asking.question, asking.retry_at) = (MetaCall::Renew, self.now),
+            Ok(MetaReply::HolderRecorded) => (attaching.call, attaching.retry_at) = (MetaCall::Renew, self.now),
             Err(MetaError::Unreachable(_) | MetaError::Recovering(_) | MetaError::UnknownKey(_)) | Ok(_) => {
-                asking.retry_at = asking.backoff.next(self.now, &self.config.limits);
+                attaching.retry_at = attaching.backoff.next(self.now, &self.config.limits);
             }
         }
     }
 
     /// Fails the volume permanently, with `why` as the error message.
-    pub(super) fn refused(&mut self, handle: VolumeHandle, why: String) {
+    pub(super) fn handle_refusal(&mut self, handle: VolumeHandle, why: String) {
         let error = VolumeError::Gone(why.clone());
-        self.tell_gate(handle, |gate| gate.fail(&error));
+        self.notify_gate(handle, |gate| gate.fail(&error));
         self.end_attachment(handle, Phase::Gone(why), &error);
     }
 
     /// Sets up a newly granted attachment, and starts the operations in `held` that waited for it.
-    pub(super) fn attached(
+    pub(super) fn handle_attached(
         &mut self,
         handle: VolumeHandle,
-        (grant, described, lineage, groups, entries): (Grant, Described, Lineage, Vec<GroupConfig>, Vec<DeviceEntry>),
+        (grant, described, lineage, groups, entries): (
+            Grant,
+            SizedDescriptor,
+            Lineage,
+            Vec<GroupConfig>,
+            Vec<DeviceEntry>,
+        ),
         held: VecDeque<(OpToken, Operation)>,
     ) {
         let now = self.now;
@@ -178,7 +185,7 @@ impl ClientCore {
             Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
                 let why = format!("what the metadata servers say of it can't be used: {why}");
-                return self.refused(handle, why);
+                return self.handle_refusal(handle, why);
             }
         };
         coordinator.handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
@@ -190,16 +197,16 @@ impl ClientCore {
             // The volume needs this device, so skip the backoff.
             device.retry_at = device.retry_at.min(now);
             if device.is_up() {
-                for event in device.greetings() {
+                for event in device.connected_events() {
                     attachment.coordinator.handle(now, event);
                 }
             }
         }
-        self.enter(handle, Phase::Attached(attachment));
+        self.enter_phase(handle, Phase::Attached(attachment));
         for (op, operation) in held {
             self.start(handle, op, operation);
         }
-        self.tell_gate(handle, Gate::attached);
+        self.notify_gate(handle, Gate::attached);
         self.want_capability(handle);
         let notice = Notice::Attached(grant.generation);
         self.actions.push_back(Action::Notice { volume: handle, notice });
@@ -207,7 +214,7 @@ impl ClientCore {
         self.connect_due();
     }
 
-    fn refreshed(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
+    fn handle_refresh_response(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Phase::Attached(attachment) = &mut volume.phase else {
@@ -223,44 +230,45 @@ impl ClientCore {
                 groups,
                 lineage,
             }) => {
-                attachment.refresh.reported = Reported::NotAsked;
+                attachment.refresh.recovery_report = RecoveryReport::NotRequested;
                 volume.layer.wait_when_full(lineage.waits_when_full);
                 volume.layer.grow(size.0);
                 if volume.closing.is_none() {
                     volume.layer.limit(now, lineage.rates);
                 }
-                for answer in attachment.doubts.resolve() {
-                    attachment.coordinator.handle(now, answer);
+                for response in attachment.held_responses.resolve() {
+                    attachment.coordinator.handle(now, response);
                 }
-                let described = descriptor.map(|descriptor| Described { descriptor, size });
-                self.regranted(handle, generation, capability, described, &groups);
+                let described = descriptor.map(|descriptor| SizedDescriptor { descriptor, size });
+                self.handle_refreshed_grant(handle, generation, capability, described, &groups);
                 self.take_lineage(handle, generation, &groups, *lineage);
                 // New groups may add devices. Register them first, because `take_addresses` ignores unknown devices.
-                self.more_devices(handle);
+                self.update_devices(handle);
                 self.take_addresses(devices);
                 self.connect_due();
                 self.renew(handle);
             }
-            Ok(MetaReply::Noted) => {
+            Ok(MetaReply::HolderRecorded) => {
                 let refresh = &mut attachment.refresh;
-                (refresh.reported, refresh.is_wanted, refresh.asked_at) = (Reported::At(now), true, None);
+                (refresh.recovery_report, refresh.is_wanted, refresh.requested_at) =
+                    (RecoveryReport::AckedAt(now), true, None);
             }
-            Err(MetaError::Recovering(_)) => attachment.meta_recovers(now),
+            Err(MetaError::Recovering(_)) => attachment.schedule_recovery_report(now),
             Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
             // If no device has dropped its replica, the volume was not deleted: the metadata may have been restored
             // from an old backup, so keep serving the volume.
-            Err(MetaError::NotFound(why)) if attachment.doubts.are_open() => self.refused(handle, why),
+            Err(MetaError::NotFound(why)) if attachment.held_responses.is_holding() => self.handle_refusal(handle, why),
             Err(MetaError::Unreachable(_)) => attachment.refresh.is_wanted = true,
             other => {
-                if attachment.refresh.reported == Reported::Due {
+                if attachment.refresh.recovery_report == RecoveryReport::Due {
                     // The report was refused. That must not stop the holder from fetching its group configurations.
-                    attachment.refresh.reported = Reported::At(now);
+                    attachment.refresh.recovery_report = RecoveryReport::AckedAt(now);
                 }
-                attachment.refresh.is_wanted |= attachment.doubts.are_open() || attachment.wants_renewal;
+                attachment.refresh.is_wanted |= attachment.held_responses.is_holding() || attachment.wants_renewal;
                 if self.want_capability(handle)
                     && let Err(MetaError::NotFound(why)) = other
                 {
-                    self.refused(handle, why);
+                    self.handle_refusal(handle, why);
                 }
             }
         }
@@ -271,7 +279,7 @@ impl ClientCore {
     /// must be equal, so that the switch does not stall the guest. See DESIGN.md, "Write numbers".
     fn renew(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-        let question = match volume.is_repair {
+        let call = match volume.is_repair {
             true => MetaCall::AttachForRepair,
             false => MetaCall::Renew,
         };
@@ -284,7 +292,7 @@ impl ClientCore {
         }
         let can_renew = match attachment.coordinator.renewal() {
             Some(Renewal::MembersReturned | Renewal::Required) => true,
-            Some(Renewal::NumbersEnd) => attachment.can_renew_at_once(),
+            Some(Renewal::SeqRunningOut) => attachment.can_renew_at_once(),
             None => {
                 attachment.wants_renewal = false;
                 return;
@@ -294,9 +302,9 @@ impl ClientCore {
             attachment.refresh.is_wanted = true;
             return;
         }
-        let former = (question == MetaCall::Renew).then(|| attachment.holding(false));
+        let former = (call == MetaCall::Renew).then(|| attachment.holder_state(false));
         self.leave_attachment(handle);
-        self.ask_attach_with(handle, question, VecDeque::new(), former);
+        self.request_attach_with(handle, call, VecDeque::new(), former);
     }
 
     /// Ends the attachment but keeps its operations, which the volume layer restarts in the next phase.
@@ -305,32 +313,32 @@ impl ClientCore {
         volume.layer.repeat();
         self.reset_resolver(handle);
         self.touched.insert(handle);
-        self.enter(handle, Phase::Idle);
+        self.enter_phase(handle, Phase::Idle);
     }
 
     /// Forwards a request of the volume's coordinator to the metadata servers.
-    pub(super) fn ask_for_coordinator(&mut self, handle: VolumeHandle, ask: MetaQuery) {
+    pub(super) fn forward_meta_query(&mut self, handle: VolumeHandle, query: MetaQuery) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(coordinator) = volume.coordinator() else {
             return;
         };
         let generation = coordinator.generation();
-        let question = match ask {
-            MetaQuery::Look => MetaCall::Refresh,
+        let call = match query {
+            MetaQuery::GetConfigs => MetaCall::Refresh,
             MetaQuery::Amend(amendment) => MetaCall::Amend { generation, amendment },
             MetaQuery::Change(changes) => MetaCall::Configure { generation, changes },
         };
-        let request = self.ask_meta(handle, question);
+        let request = self.send_meta_request(handle, call);
         let volume = self.volumes.get_mut(&handle).expect("it was there");
-        volume.attachment().expect("it has a coordinator").asked = Some(request);
+        volume.attachment().expect("it has a coordinator").meta_request = Some(request);
     }
 
     /// Passes the metadata servers' response, or their failure to respond, to the volume's coordinator.
-    fn told_coordinator(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
+    fn reply_to_coordinator(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let mut entries = Vec::new();
         let is_recovering = matches!(result, Err(MetaError::Recovering(_)));
-        let told = match result {
+        let reply = match result {
             Ok(MetaReply::Refreshed {
                 generation,
                 groups,
@@ -340,27 +348,27 @@ impl ClientCore {
             }) => {
                 self.take_lineage(handle, generation, &groups, *lineage);
                 entries = devices;
-                MetaTold::Looked { generation, groups }
+                MetaQueryResult::Configs { generation, groups }
             }
-            Ok(MetaReply::Configured(outcomes)) => MetaTold::Changed(outcomes),
-            Err(MetaError::Superseded(generation)) => MetaTold::Superseded(generation),
+            Ok(MetaReply::Configured(outcomes)) => MetaQueryResult::Changed(outcomes),
+            Err(MetaError::Superseded(generation)) => MetaQueryResult::Superseded(generation),
             // The request may have been sent twice, and a refusal of the second says nothing about the outcome of the
             // first.
-            Ok(_) | Err(_) => MetaTold::Unreachable,
+            Ok(_) | Err(_) => MetaQueryResult::Unreachable,
         };
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(attachment) = volume.attachment() {
             if is_recovering {
-                attachment.meta_recovers(now);
+                attachment.schedule_recovery_report(now);
             }
-            attachment.coordinator.handle(now, replication::Event::Meta(told));
+            attachment.coordinator.handle(now, replication::Event::Meta(reply));
         }
         self.take_addresses(entries);
         self.connect_due();
     }
 
     /// Updates the attachment's device list from its coordinator, and connects to the new devices.
-    pub(super) fn more_devices(&mut self, handle: VolumeHandle) {
+    pub(super) fn update_devices(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(attachment) = volume.attachment() else {
@@ -371,7 +379,7 @@ impl ClientCore {
         for id in devices.into_iter().filter(|id| !before.contains(id)) {
             let device = self.devices.entry(id).or_insert_with(|| Device::new(id, now));
             if device.is_up() {
-                for event in device.greetings() {
+                for event in device.connected_events() {
                     attachment.coordinator.handle(now, event);
                 }
             }
@@ -391,8 +399,8 @@ impl ClientCore {
                 device.retry_at = device.retry_at.min(now);
                 if device.is_up() {
                     let id = device.id;
-                    let event = device.located();
-                    self.tell_volumes(id, &event);
+                    let event = device.location_event();
+                    self.notify_volumes(id, &event);
                 }
             }
         }
@@ -403,8 +411,8 @@ impl ClientCore {
         let now = self.now;
         let limits = self.config.limits;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-        if volume.closing.as_ref().is_some_and(|closing| closing.by <= now) {
-            return self.closed(handle);
+        if volume.closing.as_ref().is_some_and(|closing| closing.deadline <= now) {
+            return self.finish_close(handle);
         }
         if volume.timeout(&limits).is_none_or(|at| at > now) {
             return;
@@ -428,32 +436,32 @@ impl ClientCore {
             Phase::Attached(attachment) => {
                 attachment.coordinator.handle_timeout(now);
                 if attachment.refresh_due(&limits).is_some_and(|at| at <= now) {
-                    self.ask_refresh(handle);
+                    self.request_refresh(handle);
                 }
             }
             Phase::Probing(probing) => probing.probe.handle_timeout(now),
-            Phase::Asking(asking) if asking.request.is_none() && asking.retry_at <= now => {
-                let question = asking.question.clone();
-                let request = self.ask_meta(handle, question);
+            Phase::Attaching(attaching) if attaching.request.is_none() && attaching.retry_at <= now => {
+                let call = attaching.call.clone();
+                let request = self.send_meta_request(handle, call);
                 let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-                if let Phase::Asking(asking) = &mut volume.phase {
-                    asking.request = Some(request);
+                if let Phase::Attaching(attaching) = &mut volume.phase {
+                    attaching.request = Some(request);
                 }
             }
             _ => {}
         }
     }
 
-    fn ask_refresh(&mut self, handle: VolumeHandle) {
+    fn request_refresh(&mut self, handle: VolumeHandle) {
         let volume = &self.volumes[&handle];
         let Phase::Attached(attachment) = &volume.phase else {
             return;
         };
-        let request = self.ask_meta(handle, attachment.refresh_question(volume.is_repair));
+        let request = self.send_meta_request(handle, attachment.next_refresh_call(volume.is_repair));
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(attachment) = volume.attachment() {
             attachment.refresh.request = Some(request);
-            (attachment.refresh.is_wanted, attachment.refresh.asked_at) = (false, Some(self.now));
+            (attachment.refresh.is_wanted, attachment.refresh.requested_at) = (false, Some(self.now));
         }
     }
 
@@ -463,15 +471,15 @@ impl ClientCore {
             return;
         };
         if volume.closing.is_none() {
-            volume.closing = Some(Closing {
-                by: self.now + self.config.limits.close_timeout,
+            volume.closing = Some(CloseState {
+                deadline: self.now + self.config.limits.close_timeout,
                 step: ClosingStep::FinishOperations,
             });
             if matches!(volume.phase, Phase::Attached(_)) {
                 // Lift the rate limits, or the remaining operations might not finish in time.
                 volume.layer.limit(self.now, Default::default());
             }
-            self.tell_gate(handle, Gate::detached);
+            self.notify_gate(handle, Gate::detached);
             self.touched.insert(handle);
         }
     }
@@ -507,31 +515,31 @@ impl ClientCore {
             }
             // The attachment may still be granted. Wait and release it, or the volume would count as held and go
             // unrepaired for a while.
-            Phase::Asking(asking) if asking.request.is_some() => {
-                closing.by = closing.by.min(now + GRANT_TIMEOUT);
-                asking.held.clear();
+            Phase::Attaching(attaching) if attaching.request.is_some() => {
+                closing.deadline = closing.deadline.min(now + GRANT_TIMEOUT);
+                attaching.held.clear();
                 volume.layer.close(&VolumeError::Shutdown);
                 while self.step(handle) {}
             }
             Phase::Detaching { .. } => {}
-            Phase::Idle | Phase::Probing(_) | Phase::Asking(_) | Phase::Fenced | Phase::Gone(_) => {
-                self.closed(handle);
+            Phase::Idle | Phase::Probing(_) | Phase::Attaching(_) | Phase::Fenced | Phase::Gone(_) => {
+                self.finish_close(handle);
             }
         }
     }
 
     /// Notifies the metadata servers that the coordinator has released the volume on its devices.
-    pub(super) fn released(&mut self, handle: VolumeHandle) {
+    pub(super) fn handle_released(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(attachment) = volume.attachment() else {
             return;
         };
         let generation = attachment.coordinator.generation();
-        let told = attachment.coordinator.told();
+        let reply = attachment.coordinator.applied_revision();
         let replicas_equal =
             attachment.has_equal_replicas() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
         let equal_at = replicas_equal.then(|| attachment.revision());
-        self.detach(handle, generation, equal_at, told);
+        self.detach(handle, generation, equal_at, reply);
     }
 
     /// Notifies the metadata servers that the attachment `generation` has ended. `equal_at` is the descriptor's
@@ -541,28 +549,28 @@ impl ClientCore {
         handle: VolumeHandle,
         generation: Generation,
         equal_at: Option<Revision>,
-        told: Option<TableRevision>,
+        reply: Option<TableRevision>,
     ) {
         let attachment = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment());
-        let question = MetaCall::Detach {
+        let call = MetaCall::Detach {
             next_write: attachment.and_then(|attachment| attachment.coordinator.next_cut()),
             generation,
             replicas_equal: equal_at.is_some(),
             revision: equal_at.unwrap_or_default(),
-            told,
+            table_revision: reply,
         };
-        let request = self.ask_meta(handle, question);
-        self.enter(handle, Phase::Detaching { request });
+        let request = self.send_meta_request(handle, call);
+        self.enter_phase(handle, Phase::Detaching { request });
     }
 
     /// Finishes closing a volume: fails all remaining operations and removes its state.
-    fn closed(&mut self, handle: VolumeHandle) {
+    fn finish_close(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, Phase::Idle);
         volume.layer.close(&VolumeError::Shutdown);
         self.drop_resolver(handle);
         while self.step(handle) {}
-        self.leave(handle, former);
+        self.leave_phase(handle, former);
         let id = self.volumes.remove(&handle).expect("it was there").description.id;
         self.timers.cancel(handle);
         self.report_closed(id, handle);

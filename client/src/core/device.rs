@@ -31,7 +31,7 @@ pub(super) enum Link {
 pub(super) struct InFlight {
     /// The volume and coordinator request id that receive the response; `None` for a ping or if the attachment has
     /// ended.
-    pub(super) asker: Option<(VolumeHandle, RequestId)>,
+    pub(super) requester: Option<(VolumeHandle, RequestId)>,
     bytes: u64,
     pub(super) sent: Time,
 }
@@ -64,7 +64,7 @@ pub(super) struct Device {
     /// Whether a ping has already been due since the last response.
     pinged: bool,
     /// The last logged reason for a lost connection, kept to avoid duplicate log lines.
-    pub(super) told: Option<String>,
+    pub(super) logged_reason: Option<String>,
 }
 
 impl Device {
@@ -90,7 +90,7 @@ impl Device {
             queue: VecDeque::new(),
             waiting_since: None,
             pinged: false,
-            told: None,
+            logged_reason: None,
         }
     }
 
@@ -106,7 +106,7 @@ impl Device {
     }
 
     /// Validates the device's `Hello` against ours, and marks the link as up. The error is a message for the log.
-    pub(super) fn greet(&mut self, conn: ConnId, ours: &Hello, theirs: &Hello) -> Result<(), String> {
+    pub(super) fn accept_hello(&mut self, conn: ConnId, ours: &Hello, theirs: &Hello) -> Result<(), String> {
         if theirs.cluster != ours.cluster {
             return Err(format!(
                 "it belongs to cluster {}, this client to {}: check the addresses",
@@ -137,23 +137,23 @@ impl Device {
         self.link = Link::Up { conn };
         self.backoff.reset();
         (self.locate_at, self.locating) = (Time::ZERO, Backoff::default());
-        self.told = None;
+        self.logged_reason = None;
         Ok(())
     }
 
     /// Returns the events that notify a coordinator that this device is connected.
-    pub(super) fn greetings(&self) -> [replication::Event; 2] {
+    pub(super) fn connected_events(&self) -> [replication::Event; 2] {
         let connected = replication::Event::Connected {
             device: self.id,
             commit: self.commit,
             recovered: self.recovered,
         };
-        [connected, self.located()]
+        [connected, self.location_event()]
     }
 
     /// Returns the event that gives coordinators this device's contact card, and whether it can fetch data directly
     /// from other devices.
-    pub(super) fn located(&self) -> replication::Event {
+    pub(super) fn location_event(&self) -> replication::Event {
         replication::Event::Located {
             device: self.id,
             card: self.entry.card.clone(),
@@ -165,9 +165,9 @@ impl Device {
     /// next attachment restarts its request ids, and would mistake these responses for its own.
     pub(super) fn forget(&mut self, volume: VolumeHandle) {
         self.queue
-            .retain(|(asker, _)| asker.is_none_or(|(other, _)| other != volume));
+            .retain(|(requester, _)| requester.is_none_or(|(other, _)| other != volume));
         for request in self.in_flight.values_mut() {
-            request.asker = request.asker.filter(|(other, _)| *other != volume);
+            request.requester = request.requester.filter(|(other, _)| *other != volume);
         }
     }
 
@@ -187,15 +187,15 @@ impl Device {
     pub(super) fn admit(
         &mut self,
         now: Time,
-        asker: Option<(VolumeHandle, RequestId)>,
+        requester: Option<(VolumeHandle, RequestId)>,
         envelope: &Envelope,
     ) -> Option<ConnId> {
         let Link::Up { conn } = self.link else { return None };
         if self.queue.is_empty() && self.has_room(data_bytes(&envelope.message)) {
-            self.note(now, asker, envelope);
+            self.track_request(now, requester, envelope);
             return Some(conn);
         }
-        self.queue.push_back((asker, envelope.clone()));
+        self.queue.push_back((requester, envelope.clone()));
         None
     }
 
@@ -205,8 +205,8 @@ impl Device {
         if !self.has_room(data_bytes(&envelope.message)) {
             return None;
         }
-        let (asker, envelope) = self.queue.pop_front()?;
-        self.note(now, asker, &envelope);
+        let (requester, envelope) = self.queue.pop_front()?;
+        self.track_request(now, requester, &envelope);
         Some(envelope)
     }
 
@@ -215,12 +215,12 @@ impl Device {
             && self.bytes_in_flight + bytes <= self.limits.request_bytes_in_flight
     }
 
-    fn note(&mut self, now: Time, asker: Option<(VolumeHandle, RequestId)>, envelope: &Envelope) {
+    fn track_request(&mut self, now: Time, requester: Option<(VolumeHandle, RequestId)>, envelope: &Envelope) {
         let bytes = data_bytes(&envelope.message);
         let before = self.in_flight.insert(
             envelope.correlation,
             InFlight {
-                asker,
+                requester,
                 bytes,
                 sent: now,
             },
@@ -231,7 +231,7 @@ impl Device {
     }
 
     /// Records a response and returns its request; `None` if no request in flight has the id `correlation`.
-    pub(super) fn answered(&mut self, now: Time, correlation: Correlation) -> Option<InFlight> {
+    pub(super) fn complete_request(&mut self, now: Time, correlation: Correlation) -> Option<InFlight> {
         let request = self.in_flight.remove(&correlation)?;
         self.bytes_in_flight -= request.bytes;
         self.pinged = false;
@@ -252,7 +252,7 @@ impl Device {
     }
 
     /// Returns whether the device has sent no response for `silence_timeout` while requests were in flight.
-    pub(super) fn is_silent(&self, now: Time, limits: &CoreLimits) -> bool {
+    pub(super) fn is_unresponsive(&self, now: Time, limits: &CoreLimits) -> bool {
         self.waiting_since
             .is_some_and(|since| since + limits.silence_timeout <= now)
     }
@@ -277,7 +277,7 @@ impl Device {
             return None;
         }
         let envelope = Envelope::new(correlation, Message::Ping(Default::default()));
-        self.note(now, None, &envelope);
+        self.track_request(now, None, &envelope);
         Some((conn, envelope))
     }
 

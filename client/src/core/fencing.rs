@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cairn_proto::guests::{Ruling, Verdict, Want};
+use cairn_proto::guests::{ClaimKind, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, Family, Generation, GuestName, GuestTurn, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
@@ -13,7 +13,9 @@ use super::ClientCore;
 use super::api::{Action, MetaCall, MetaError, VolumeHandle};
 use super::phase::Phase;
 use crate::fencing::Gate;
-use crate::fencing::api::{Arrival, Carried, ClaimMode, Effect, GuestAction, GuestEvent, Need, Plug, SessionId};
+use crate::fencing::api::{
+    Arrival, ClaimMode, Effect, GuestAction, GuestEvent, PlugPolicy, RequiredAccess, SessionId, TakeoverState,
+};
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
@@ -39,7 +41,7 @@ struct Entry {
     closed: Vec<VolumeHandle>,
     /// The response to a guest's claim, held back until this attached volume has a descriptor that records the new
     /// guest names.
-    undescribed: Option<(VolumeHandle, Ruling)>,
+    deferred_ruling: Option<(VolumeHandle, Ruling)>,
 }
 
 impl Gates {
@@ -73,9 +75,9 @@ impl Gates {
 }
 
 impl ClientCore {
-    /// Returns [`Gate::carried`] for `session`: the state needed to hand it over to a new process of the export.
-    pub(crate) fn carried(&self, id: VolumeId, session: SessionId) -> Option<Carried> {
-        self.gates.by_id[&id].gate.carried(session)
+    /// Returns [`Gate::takeover_state`] for `session`: the state needed to hand it over to a new process of the export.
+    pub(crate) fn takeover_state(&self, id: VolumeId, session: SessionId) -> Option<TakeoverState> {
+        self.gates.by_id[&id].gate.takeover_state(session)
     }
 
     pub(super) fn guest_event(&mut self, id: VolumeId, mut event: GuestEvent) {
@@ -85,36 +87,36 @@ impl ClientCore {
                 arrival.guest.name = GuestName::of_id(&format!("{} {}", arrival.guest.name, self.config.client));
             }
             GuestEvent::Arrived(_, arrival) if planted.is(Planted::HandoverIgnored) => arrival.rings = None,
-            GuestEvent::Left { said_goodbye, .. } => *said_goodbye |= planted.is(Planted::ReleaseIsGoodbye),
+            GuestEvent::Left { clean_exit, .. } => *clean_exit |= planted.is(Planted::ReleaseIsGoodbye),
             _ => {}
         }
         let entry = self.gates.by_id.entry(id).or_insert_with(|| Entry {
             gate: Gate::new(self.config.client, self.gates.next_claim),
             handle: None,
             closed: Vec::new(),
-            undescribed: None,
+            deferred_ruling: None,
         });
         // The descriptor records the guests' names, so it must be stored first (rule 63). Otherwise: (1) B takes the
         // disk from A, and writes. (2) The metadata is lost. (3) The devices still name A, so A gets the disk back.
-        if let GuestEvent::Ruled(Ok(ruling)) = &event
-            && matches!(ruling.verdict, Verdict::Granted | Verdict::Beside)
+        if let GuestEvent::Ruling(Ok(ruling)) = &event
+            && matches!(ruling.verdict, Verdict::Granted | Verdict::ReadAlongside)
             && let Some(handle) = entry.handle.filter(|_| ruling.held.is_some())
             && let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment())
         {
             // A refresh in flight may have been processed before the claim, so issue a new one.
             let refresh = &mut attachment.refresh;
-            (refresh.request, refresh.is_wanted, refresh.asked_at) = (None, true, None);
-            entry.undescribed = Some((handle, ruling.clone()));
+            (refresh.request, refresh.is_wanted, refresh.requested_at) = (None, true, None);
+            entry.deferred_ruling = Some((handle, ruling.clone()));
             return;
         }
         entry.gate.handle(self.now, event);
         self.gates.touched.insert(id);
     }
 
-    pub(super) fn plugged(&mut self, handle: VolumeHandle, session: SessionId, mut arrival: Arrival) {
+    pub(super) fn handle_plugged(&mut self, handle: VolumeHandle, session: SessionId, mut arrival: Arrival) {
         let planted = self.config.limits.replication.planted;
-        if planted.is(Planted::DeviceTakesAtOnce) && arrival.mode == ClaimMode::Device(Plug::New) {
-            arrival.mode = ClaimMode::Device(Plug::Forced);
+        if planted.is(Planted::DeviceTakesAtOnce) && arrival.mode == ClaimMode::Device(PlugPolicy::New) {
+            arrival.mode = ClaimMode::Device(PlugPolicy::Forced);
         } else if planted.is(Planted::FamilyIgnored) {
             arrival.guest.family = Some(Family::default());
         }
@@ -138,7 +140,7 @@ impl ClientCore {
     /// has had the disk.
     pub(super) fn attach_again_for_device(&mut self, handle: VolumeHandle) -> bool {
         let volume = &self.volumes[&handle];
-        let is_refused = matches!(&volume.phase, Phase::Asking(asking) if asking.question.turn().is_some());
+        let is_refused = matches!(&volume.phase, Phase::Attaching(attaching) if attaching.call.turn().is_some());
         let Some(turn) = self
             .gates
             .device_turn(volume.description.id, handle)
@@ -155,12 +157,12 @@ impl ClientCore {
     pub(super) fn release_ruling(&mut self, handle: VolumeHandle, is_described: bool) {
         let id = self.volumes[&handle].description.id;
         if let Some(entry) = self.gates.by_id.get_mut(&id)
-            && let Some((_, ruling)) = entry.undescribed.take_if(|(waiting, _)| *waiting == handle)
+            && let Some((_, ruling)) = entry.deferred_ruling.take_if(|(waiting, _)| *waiting == handle)
         {
             let missing = || MetaError::Unreachable("the volume's descriptor has not come".to_string());
             entry.gate.handle(
                 self.now,
-                GuestEvent::Ruled(is_described.then_some(ruling).ok_or_else(missing)),
+                GuestEvent::Ruling(is_described.then_some(ruling).ok_or_else(missing)),
             );
             self.gates.touched.insert(id);
         }
@@ -179,8 +181,8 @@ impl ClientCore {
         };
         // An invalid or empty operation must not take the disk from another guest.
         let need = match volume.layer.has_work(&request) {
-            true => Need::of(&request, is_probe),
-            false => Need::Nothing,
+            true => RequiredAccess::of(&request, is_probe),
+            false => RequiredAccess::Nothing,
         };
         let id = volume.description.id;
         let entry = self
@@ -198,16 +200,16 @@ impl ClientCore {
         }
     }
 
-    fn start_request(&mut self, session: SessionId, need: Need, (handle, op, request): Request) {
-        if need == Need::Write {
+    fn start_request(&mut self, session: SessionId, need: RequiredAccess, (handle, op, request): Request) {
+        if need == RequiredAccess::Write {
             let volume = self.volumes.get_mut(&handle).expect("the volume of a session is open");
             volume.guest_writes.insert(op, session);
         }
-        self.submit(handle, op, request, need == Need::Nothing);
+        self.submit(handle, op, request, need == RequiredAccess::Nothing);
     }
 
-    /// Calls `tell` on the volume's gate, if guests use this open volume. Returns whether they do.
-    pub(super) fn tell_gate(&mut self, handle: VolumeHandle, tell: impl FnOnce(&mut Gate<Request>)) -> bool {
+    /// Calls `notify` on the volume's gate, if guests use this open volume. Returns whether they do.
+    pub(super) fn notify_gate(&mut self, handle: VolumeHandle, notify: impl FnOnce(&mut Gate<Request>)) -> bool {
         let id = self.volumes[&handle].description.id;
         let Some(entry) = self
             .gates
@@ -217,14 +219,14 @@ impl ClientCore {
         else {
             return false;
         };
-        tell(&mut entry.gate);
+        notify(&mut entry.gate);
         self.gates.touched.insert(id);
         true
     }
 
     /// Emits `Action::Closed` for a volume, deferring it while its gate has a claim in flight.
     pub(super) fn report_closed(&mut self, id: VolumeId, volume: VolumeHandle) {
-        match self.gates.by_id.get_mut(&id).filter(|entry| entry.gate.is_asking()) {
+        match self.gates.by_id.get_mut(&id).filter(|entry| entry.gate.is_claiming()) {
             Some(entry) => entry.closed.push(volume),
             None => self.actions.push_back(Action::Closed { volume }),
         }
@@ -251,13 +253,13 @@ impl ClientCore {
     fn run_touched_gates(&mut self) {
         while let Some(id) = self.gates.touched.pop_first() {
             while let Some(effect) = self.entry(id).gate.poll_effect() {
-                self.do_for_gate(id, effect);
+                self.apply_gate_effect(id, effect);
             }
             let gates = &mut self.gates;
             gates.touched.remove(&id);
             let entry = gates.by_id.get_mut(&id).expect("a touched gate exists");
             gates.timers.update(id, entry.gate.poll_timeout());
-            if !entry.gate.is_asking() {
+            if !entry.gate.is_claiming() {
                 self.actions
                     .extend(entry.closed.drain(..).map(|volume| Action::Closed { volume }));
             }
@@ -268,18 +270,18 @@ impl ClientCore {
         }
     }
 
-    fn do_for_gate(&mut self, id: VolumeId, mut effect: Effect<Request>) {
+    fn apply_gate_effect(&mut self, id: VolumeId, mut effect: Effect<Request>) {
         if self.config.limits.replication.planted.is(Planted::FollowerTakesEarly)
             && let Effect::Driver(GuestAction::Claim(claim)) = &mut effect
-            && claim.want == Want::Resume
+            && claim.kind == ClaimKind::Resume
         {
-            claim.want = Want::Follow;
+            claim.kind = ClaimKind::Follow;
         }
         let handle = self.entry(id).handle;
         let handle = || handle.expect("a guest has named its open volume");
         match effect {
             Effect::Start(session, need, (handle, op, request)) => {
-                if need == Need::Nothing
+                if need == RequiredAccess::Nothing
                     && !request.writes()
                     && let Some(volume) = self.volumes.get_mut(&handle)
                 {
@@ -293,7 +295,7 @@ impl ClientCore {
                 result: Err(error),
             }),
             Effect::Attach { turn, held } => self.attach_for_guest(handle(), turn, held),
-            Effect::Fence => self.start_over(handle()),
+            Effect::Fence => self.reset_after_takeover(handle()),
             Effect::Driver(action) => self.actions.push_back(Action::Guest(id, Box::new(action))),
         }
     }
@@ -301,17 +303,17 @@ impl ClientCore {
     fn attach_for_guest(&mut self, handle: VolumeHandle, turn: GuestTurn, held: Option<Generation>) {
         match &self.volumes[&handle].phase {
             Phase::Attached(attachment) if Some(attachment.coordinator.generation()) == held => {
-                self.tell_gate(handle, Gate::attached);
+                self.notify_gate(handle, Gate::attached);
             }
             _ => {
                 self.leave_attachment(handle);
-                self.ask_attach_with(handle, MetaCall::AttachFor(turn), VecDeque::new(), None);
+                self.request_attach_with(handle, MetaCall::AttachFor(turn), VecDeque::new(), None);
             }
         }
     }
 
     /// Handles a takeover by another client: operations in flight fail, but the volume stays open for the next guest.
-    pub(super) fn start_over(&mut self, handle: VolumeHandle) {
+    pub(super) fn reset_after_takeover(&mut self, handle: VolumeHandle) {
         self.end_attachment(handle, Phase::Idle, &VolumeError::Fenced);
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.reopen();

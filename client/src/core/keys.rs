@@ -18,7 +18,7 @@ use cairn_proto::time::Time;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::ClientCore;
-use super::api::{Described, GroupConfig, MemberRole, Notice, VolumeHandle};
+use super::api::{GroupConfig, MemberRole, Notice, SizedDescriptor, VolumeHandle};
 use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
@@ -27,7 +27,7 @@ pub(super) struct Capabilities {
     /// One capability per client key, newest first. Never empty.
     by_key: VecDeque<Capability>,
     /// The volume size recorded in the descriptor. May lag behind `size`, the size that guests see.
-    pub(super) described: ByteSize,
+    pub(super) descriptor_size: ByteSize,
     size: ByteSize,
     /// Writes beyond the size covered by the newest capability or the descriptor. The volume layer's permits bound
     /// their number.
@@ -40,7 +40,7 @@ impl Capabilities {
     pub(super) fn new(first: Capability, described: ByteSize, size: ByteSize) -> Capabilities {
         Capabilities {
             by_key: [first].into(),
-            described,
+            descriptor_size: described,
             size,
             waiting: Vec::new(),
             has_old_root: false,
@@ -50,7 +50,7 @@ impl Capabilities {
     /// Returns whether a write to `range` must wait for a larger capability (rule 50) or descriptor (rule 63).
     fn is_beyond(&self, range: BlockRange) -> bool {
         let end = || (range.volume_block(0) + u64::from(range.count())) * BLOCK_BYTES as u64;
-        range.chunk().0 >= self.newest().chunks || (self.size > self.described && end() > self.described.0)
+        range.chunk().0 >= self.newest().chunks || (self.size > self.descriptor_size && end() > self.descriptor_size.0)
     }
 
     pub(super) fn newest(&self) -> &Capability {
@@ -101,7 +101,7 @@ impl Attachment {
     fn take_capability(&mut self, now: Time, capability: Capability) {
         if capability.incarnation != self.capabilities.newest().incarnation {
             // A metadata recovery has changed all group configurations.
-            self.coordinator.handle(now, replication::Event::Look);
+            self.coordinator.handle(now, replication::Event::ConfigsChanged);
         }
         let by_key = &mut self.capabilities.by_key;
         by_key.retain(|known| known.key != capability.key);
@@ -110,8 +110,8 @@ impl Attachment {
         self.coordinator.handle(now, replication::Event::Capability(capability));
     }
 
-    fn take_descriptor(&mut self, now: Time, described: Described, groups: &[GroupConfig]) {
-        self.capabilities.described = described.size;
+    fn take_descriptor(&mut self, now: Time, described: SizedDescriptor, groups: &[GroupConfig]) {
+        self.capabilities.descriptor_size = described.size;
         self.coordinator
             .handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
         self.coordinator
@@ -131,14 +131,14 @@ impl Attachment {
 
 impl ClientCore {
     /// Starts the rotation to the client's new key `key`.
-    pub(super) fn rotated(&mut self, key: Fingerprint) {
+    pub(super) fn handle_key_rotated(&mut self, key: Fingerprint) {
         (self.rotation.key, self.rotation.tick_at) = (Some(key), Some(self.now));
         self.rotation.is_revoked = false;
         self.renew_capabilities();
     }
 
     /// Requests replacements for all capabilities that `root` has signed. Connections are kept.
-    pub(super) fn root_retires(&mut self, root: PublicKey) {
+    pub(super) fn handle_root_retiring(&mut self, root: PublicKey) {
         self.rotation.old_root = Some(root.into());
         self.renew_capabilities();
     }
@@ -156,11 +156,11 @@ impl ClientCore {
     }
 
     /// Fails all volumes because the cluster refuses the client's key, so that no operation waits in vain.
-    pub(super) fn revoked(&mut self, why: &str) {
+    pub(super) fn handle_revoked(&mut self, why: &str) {
         self.rotation.is_revoked = true;
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
-            if !self.is_over(handle) {
-                self.refused(handle, why.to_string());
+            if !self.has_ended(handle) {
+                self.handle_refusal(handle, why.to_string());
             }
         }
     }
@@ -189,20 +189,20 @@ impl ClientCore {
         let is_wanted = has_old_key
             || has_old_root
             || u64::from(newest.chunks) < size.chunks()
-            || attachment.capabilities.described < size;
+            || attachment.capabilities.descriptor_size < size;
         attachment.capabilities.has_old_root = has_old_root;
         attachment.refresh.is_wanted |= is_wanted;
         is_wanted
     }
 
     /// Handles the grant-related part of a refresh response. `seen` is the volume's latest generation; `capability` and
-    /// `described` are present only if this client is the holder.
-    pub(super) fn regranted(
+    /// `descriptor_size` are present only if this client is the holder.
+    pub(super) fn handle_refreshed_grant(
         &mut self,
         handle: VolumeHandle,
         seen: Generation,
         capability: Option<Capability>,
-        described: Option<Described>,
+        described: Option<SizedDescriptor>,
         groups: &[GroupConfig],
     ) {
         let incarnation = self.incarnation();
@@ -229,7 +229,7 @@ impl ClientCore {
         if seen > ours {
             self.notice(handle, Notice::Fenced { seen });
         } else {
-            self.refused(handle, "this client holds it no more: open it again".to_string());
+            self.handle_refusal(handle, "this client holds it no more: open it again".to_string());
         }
     }
 

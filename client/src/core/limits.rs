@@ -40,9 +40,9 @@ pub struct CoreLimits {
     /// unhealthy.
     pub report_interval: Duration,
     /// Interval between status reports of an attached volume while all its groups are healthy.
-    pub report_interval_whole: Duration,
+    pub report_interval_healthy: Duration,
     /// Time for which all groups of a volume must stay healthy before its repair worker releases it.
-    pub repair_whole_for: Duration,
+    pub repair_healthy_for: Duration,
     /// Settings for throttling repair copies.
     pub pace: PaceLimits,
     /// Limits of each volume's data path.
@@ -66,8 +66,8 @@ impl CoreLimits {
         close_timeout: Duration::from_secs(10),
         equal_replicas_timeout: Duration::from_millis(100),
         report_interval: Duration::from_secs(2),
-        report_interval_whole: Duration::from_secs(10),
-        repair_whole_for: Duration::from_secs(5),
+        report_interval_healthy: Duration::from_secs(10),
+        repair_healthy_for: Duration::from_secs(5),
         pace: PaceLimits::DEFAULT,
         volume: VolumeLimits::DEFAULT,
         snapshots: SnapshotLimits {

@@ -69,12 +69,12 @@ impl ClientCore {
     }
 
     /// Sends the client's `Hello` on a newly opened connection.
-    pub(super) fn greet(&mut self, conn: ConnId) {
+    pub(super) fn send_hello(&mut self, conn: ConnId) {
         let Some(id) = self.conns.get(&conn).copied() else {
             return if self.snapshots.owns(conn) {
-                self.greet_for_snapshots(conn)
+                self.send_snapshot_hello(conn)
             } else {
-                self.greet_for_probe(conn)
+                self.send_probe_hello(conn)
             };
         };
         let hello = Message::Hello(self.hello(id));
@@ -85,68 +85,68 @@ impl ClientCore {
     }
 
     /// Dispatches a frame received on `conn`.
-    pub(super) fn frame(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let Some(id) = self.conns.get(&conn).copied() else {
             return if self.snapshots.owns(conn) {
-                self.frame_for_snapshots(conn, envelope)
+                self.handle_snapshot_frame(conn, envelope)
             } else {
-                self.frame_for_probe(conn, envelope)
+                self.handle_probe_frame(conn, envelope)
             };
         };
         match (self.devices[&id].link, &envelope.message) {
-            (Link::Connecting { .. }, Message::Hello(theirs)) => self.greeted(id, conn, theirs),
+            (Link::Connecting { .. }, Message::Hello(theirs)) => self.handle_hello(id, conn, theirs),
             (Link::Connecting { .. }, Message::Failed(failed)) => {
-                self.not_there(id, &format!("it refused the connection: {failed}"), true);
+                self.mark_unreachable(id, &format!("it refused the connection: {failed}"), true);
             }
-            (Link::Up { .. }, Message::Incarnation(shown)) => self.card_shown(&shown.card),
+            (Link::Up { .. }, Message::Incarnation(shown)) => self.handle_card(&shown.card),
             (Link::Up { .. }, Message::Stopping(_)) => self.drop_link(id, "its node stops it in order", true),
-            (Link::Up { .. }, Message::Damaged(damaged)) => self.damaged(id, damaged.clone()),
+            (Link::Up { .. }, Message::Damaged(damaged)) => self.handle_damage_report(id, damaged.clone()),
             (Link::Up { .. }, message) if !message.is_request() && !matches!(message, Message::Hello(_)) => {
-                self.answer(id, envelope);
+                self.handle_response(id, envelope);
             }
             (_, message) => {
-                let words = format!("it sent {} out of turn", message.name());
-                self.drop_link(id, &words, true);
+                let reason = format!("it sent {} out of turn", message.name());
+                self.drop_link(id, &reason, true);
             }
         }
     }
 
-    fn greeted(&mut self, id: DeviceId, conn: ConnId, theirs: &Hello) {
+    fn handle_hello(&mut self, id: DeviceId, conn: ConnId, theirs: &Hello) {
         let ours = self.hello(id);
         let device = self.devices.get_mut(&id).expect("the caller has it");
-        if let Err(words) = device.greet(conn, &ours, theirs) {
-            return self.not_there(id, &words, true);
+        if let Err(reason) = device.accept_hello(conn, &ours, theirs) {
+            return self.mark_unreachable(id, &reason, true);
         }
-        for event in device.greetings() {
-            self.tell_volumes(id, &event);
+        for event in device.connected_events() {
+            self.notify_volumes(id, &event);
         }
         // The seals are sent after this, when the volumes are next polled.
-        self.show_card(vec![conn]);
+        self.send_card(vec![conn]);
     }
 
     /// Routes a device's response to the coordinator that sent the request.
-    fn answer(&mut self, id: DeviceId, envelope: Envelope) {
+    fn handle_response(&mut self, id: DeviceId, envelope: Envelope) {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
-        let Some(InFlight { asker, sent, .. }) = device.answered(now, envelope.correlation) else {
+        let Some(InFlight { requester, sent, .. }) = device.complete_request(now, envelope.correlation) else {
             return self.drop_link(id, "it answered what was not asked", true);
         };
         let (_, queued) = device.load();
-        if let Some((handle, request)) = asker
+        if let Some((handle, request)) = requester
             && let Some(Volume {
                 phase: Phase::Attached(attachment),
-                trips,
+                latency: trips,
                 ..
             }) = self.volumes.get_mut(&handle)
         {
-            trips.answered(now, sent, id, &envelope);
-            let event = replication::Event::Answer {
+            trips.record_response(now, sent, id, &envelope);
+            let event = replication::Event::Response {
                 device: id,
                 request,
                 grant: envelope.flags.grant,
                 message: envelope.message,
             };
-            attachment.answered(now, id, event);
+            attachment.handle_response(now, id, event);
             self.touched.insert(handle);
         }
         if queued > 0 {
@@ -155,7 +155,7 @@ impl ClientCore {
     }
 
     /// Passes a device's report of unreadable blocks to the volume's coordinator.
-    fn damaged(&mut self, id: DeviceId, damaged: Damaged) {
+    fn handle_damage_report(&mut self, id: DeviceId, damaged: Damaged) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
             if volume.description.id != damaged.holder.volume {
@@ -189,7 +189,7 @@ impl ClientCore {
     }
 
     /// Sends a request to each device in `to`, or queues it for devices that are at their flow-control limit.
-    pub(super) fn send(&mut self, to: &[DeviceId], asker: (VolumeHandle, RequestId), envelope: Envelope) {
+    pub(super) fn send(&mut self, to: &[DeviceId], requester: (VolumeHandle, RequestId), envelope: Envelope) {
         let mut conns = Conns::new();
         for id in to {
             // The device may have been lost since the coordinator issued the request. The coordinator is notified of
@@ -197,7 +197,7 @@ impl ClientCore {
             let Some(device) = self.devices.get_mut(id) else {
                 continue;
             };
-            conns.extend(device.admit(self.now, Some(asker), &envelope));
+            conns.extend(device.admit(self.now, Some(requester), &envelope));
         }
         if !conns.is_empty() {
             self.actions.push_back(Action::Send { to: conns, envelope });
@@ -205,7 +205,7 @@ impl ClientCore {
     }
 
     /// Delivers `event` to the coordinator of every volume that uses the device `id`.
-    pub(super) fn tell_volumes(&mut self, id: DeviceId, event: &replication::Event) {
+    pub(super) fn notify_volumes(&mut self, id: DeviceId, event: &replication::Event) {
         let now = self.now;
         for (handle, volume) in &mut self.volumes {
             if let Some(attachment) = volume
@@ -225,7 +225,7 @@ impl ClientCore {
             return self.probe_conn_ended(conn);
         };
         if refused {
-            self.not_there(id, "it can't be reached", false);
+            self.mark_unreachable(id, "it can't be reached", false);
         } else {
             self.drop_link(id, "its connection is over", false);
         }
@@ -233,25 +233,25 @@ impl ClientCore {
 
     /// Drops the link to a device that is unreachable or rejects this client, and notifies the coordinators so that
     /// they don't wait for it.
-    fn not_there(&mut self, id: DeviceId, words: &str, close: bool) {
-        self.drop_link(id, words, close);
-        self.tell_volumes(id, &replication::Event::Unreachable { device: id });
+    fn mark_unreachable(&mut self, id: DeviceId, reason: &str, close: bool) {
+        self.drop_link(id, reason, close);
+        self.notify_volumes(id, &replication::Event::Unreachable { device: id });
     }
 
-    /// Drops the connection to a device, logging `words` as the reason. The client reconnects after a backoff, at the
+    /// Drops the connection to a device, logging `message` as the reason. The client reconnects after a backoff, at the
     /// latest known address.
-    pub(super) fn drop_link(&mut self, id: DeviceId, words: &str, close: bool) {
+    pub(super) fn drop_link(&mut self, id: DeviceId, reason: &str, close: bool) {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let was_up = device.is_up();
         let Some(conn) = device.conn() else { return };
         let retry_at = device.backoff.next(self.now, &self.config.limits);
         device.reset(retry_at);
-        if device.told.as_deref() != Some(words) {
+        if device.logged_reason.as_deref() != Some(reason) {
             // Log a reason once, not at every attempt.
-            device.told = Some(words.to_string());
+            device.logged_reason = Some(reason.to_string());
             self.actions.push_back(Action::DeviceNotice {
                 device: id,
-                words: words.to_string(),
+                message: reason.to_string(),
             });
         }
         self.conns.remove(&conn);
@@ -260,9 +260,9 @@ impl ClientCore {
         }
         if was_up {
             for attachment in self.volumes.values_mut().filter_map(Volume::attachment) {
-                attachment.doubts.disconnected(id);
+                attachment.held_responses.disconnected(id);
             }
-            self.tell_volumes(id, &replication::Event::Disconnected { device: id });
+            self.notify_volumes(id, &replication::Event::Disconnected { device: id });
         }
         self.want_addresses(id);
     }
@@ -279,7 +279,8 @@ impl ClientCore {
             .volumes
             .iter_mut()
             .filter_map(|(handle, volume)| Some((handle, volume.attachment()?)));
-        let Some((handle, attachment)) = attachments.find(|(_, attachment)| attachment.coordinator.names(id)) else {
+        let Some((handle, attachment)) = attachments.find(|(_, attachment)| attachment.coordinator.is_configured(id))
+        else {
             return;
         };
         let pauses = (limits.refresh_interval, limits.refresh_interval_max);
@@ -299,7 +300,7 @@ impl ClientCore {
             Link::Connecting { until, .. } if until <= now => {
                 self.drop_link(id, "it did not answer in time", true);
             }
-            Link::Up { .. } if device.is_silent(now, &limits) => {
+            Link::Up { .. } if device.is_unresponsive(now, &limits) => {
                 self.drop_link(id, "it does not answer", true);
             }
             Link::Up { .. } => {

@@ -4,15 +4,16 @@
 //! metadata servers), `link` (connections), `probe` and `probing` (reads while another client holds the volume), `pace`
 //! (throttling of repair copies), `volume` and `device` (state), `keys` (capabilities and key rotation), `recovery`
 //! (lost metadata), `fencing` (selecting the guest that is served), `tasks` (snapshots of an attached volume), `waits`
-//! (reports of stalled guests), `trips` (latency breakdown). `snapshot` reads snapshots and the origins of clones.
+//! (reports of stalled guests), `latency` (latency breakdown). `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
 mod attachment;
 mod backoff;
 mod device;
-mod doubt;
 mod fencing;
+mod held_responses;
 mod keys;
+mod latency;
 pub mod limits;
 mod link;
 pub mod pace;
@@ -23,14 +24,13 @@ mod recovery;
 mod report;
 mod snapshot;
 mod tasks;
-mod trips;
 mod volume;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
-use cairn_proto::collections::Todo;
+use cairn_proto::collections::WorkQueue;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::incarnation::IncarnationCard;
@@ -41,13 +41,13 @@ use cairn_proto::timers::Timers;
 
 use self::api::{Action, ConnId, CoreConfig, Event, MetaRequestId, Notice, VolumeHandle, VolumeStatus};
 use self::device::{Device, Link, envelope};
+pub use self::latency::LatencyStats;
 use self::pace::Pacing;
 use self::phase::Phase;
-pub use self::trips::Trips;
-use self::volume::{Closing, ClosingStep, Volume};
+use self::volume::{CloseState, ClosingStep, Volume};
 use crate::fencing::Gate;
 use crate::volume::Output;
-use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
+use crate::volume::api::{OpId, ReadAheadBytes, VolumeError, VolumeOp};
 use crate::volume::limits::SPACE_RETRY_INTERVAL;
 
 /// The state machine of one client thread. Turns guest I/O on its open volumes into messages to storage devices and
@@ -98,14 +98,14 @@ pub struct ClientCore {
     next_meta_request: u64,
     next_correlation: u64,
     /// Volumes that may have pending work and must be polled.
-    touched: Todo<VolumeHandle>,
+    touched: WorkQueue<VolumeHandle>,
     /// The next deadline of each volume.
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
     gates: fencing::Gates,
     rotation: keys::Rotation,
-    waits: waits::Waits,
+    waits: waits::StallMonitor,
     digests: report::Digests,
     /// Counter returned by [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
@@ -121,7 +121,7 @@ impl ClientCore {
             pacing: Pacing::new(config.limits.pace),
             gates: fencing::Gates::default(),
             rotation: keys::Rotation::default(),
-            waits: waits::Waits::default(),
+            waits: waits::StallMonitor::default(),
             digests: report::Digests::default(),
             written_back_blocks: 0,
             card: None,
@@ -135,7 +135,7 @@ impl ClientCore {
             next_conn: 1,
             next_meta_request: 1,
             next_correlation: 1,
-            touched: Todo::default(),
+            touched: WorkQueue::default(),
             timers: Timers::default(),
             actions: VecDeque::new(),
         }
@@ -151,17 +151,17 @@ impl ClientCore {
             Event::Frame { .. } | Event::Submit { .. } | Event::Probe { .. } | Event::Request { .. }
         );
         match event {
-            Event::Connected { conn } => self.greet(conn),
+            Event::Connected { conn } => self.send_hello(conn),
             Event::Disconnected { conn, refused } => self.conn_ended(conn, refused),
-            Event::Frame { conn, envelope } => self.frame(conn, envelope),
+            Event::Frame { conn, envelope } => self.handle_frame(conn, envelope),
             Event::OpenVolume { volume, description } => {
                 let opened = Volume::new(volume, description, &self.config.limits);
                 let before = self.volumes.insert(volume, opened);
                 assert!(before.is_none(), "{volume:?} is open already");
             }
             Event::RepairVolume { volume, description } => self.repair_volume(volume, description),
-            Event::Advice(advice) => self.advised(&advice),
-            Event::Digest(sum) => self.digests.answered(sum),
+            Event::Advice(advice) => self.handle_advice(&advice),
+            Event::Digest(sum) => self.digests.handle_response(sum),
             Event::Task(task) => self.take_task(&task),
             Event::CloseVolume { volume } => self.close(volume),
             Event::Grown { volume, size } => {
@@ -170,17 +170,17 @@ impl ClientCore {
                 }
                 self.want_capability(volume);
             }
-            Event::Incarnation(card) => self.hear_of(card),
-            Event::Rotated(key) => self.rotated(key),
-            Event::RootRetires(root) => self.root_retires(root),
-            Event::Revoked(why) => self.revoked(&why),
+            Event::Incarnation(card) => self.adopt_incarnation(card),
+            Event::Rotated(key) => self.handle_key_rotated(key),
+            Event::RootRetires(root) => self.handle_root_retiring(root),
+            Event::Revoked(why) => self.handle_revoked(&why),
             Event::Unlocked { volume: handle, key } => {
                 if let Some(volume) = self.volumes.get_mut(&handle) {
                     volume.layer.unlock(key);
                     self.touched.insert(handle);
                 }
             }
-            Event::Plugged(volume, session, arrival) => self.plugged(volume, session, *arrival),
+            Event::Plugged(volume, session, arrival) => self.handle_plugged(volume, session, *arrival),
             Event::Guest(id, event) => self.guest_event(id, *event),
             Event::Request {
                 volume,
@@ -191,7 +191,7 @@ impl ClientCore {
             } => self.request(session, (volume, op, request), is_probe),
             Event::Submit { volume, op, request } => self.submit(volume, op, request, false),
             Event::Probe { volume, op, request } => self.submit(volume, op, request, true),
-            Event::Meta(answer) => self.meta_answered(answer),
+            Event::Meta(response) => self.handle_meta_response(response),
         }
         self.run_touched();
         if !is_io {
@@ -270,7 +270,7 @@ impl ClientCore {
 
     /// Returns whether the volume's attachment has ended permanently, because another client took it over or the
     /// metadata servers refused it. The volume can be reopened under a new handle.
-    pub fn is_over(&self, volume: VolumeHandle) -> bool {
+    pub fn has_ended(&self, volume: VolumeHandle) -> bool {
         let phase = self.volumes.get(&volume).map(|volume| &volume.phase);
         matches!(phase, Some(Phase::Fenced | Phase::Gone(_)))
     }
@@ -286,9 +286,12 @@ impl ClientCore {
 
     /// Returns and resets the counts of bytes that the open volumes have read ahead, and of those bytes that guests
     /// have used.
-    pub fn take_ahead_bytes(&mut self) -> AheadBytes {
-        let each = self.volumes.values_mut().map(|volume| volume.layer.take_ahead_bytes());
-        each.fold(AheadBytes::default(), |sum, more| AheadBytes {
+    pub fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes {
+        let each = self
+            .volumes
+            .values_mut()
+            .map(|volume| volume.layer.take_read_ahead_bytes());
+        each.fold(ReadAheadBytes::default(), |sum, more| ReadAheadBytes {
             read: sum.read + more.read,
             used: sum.used + more.used,
         })
@@ -387,7 +390,7 @@ impl ClientCore {
             return false;
         };
         if let Some(step) = volume.resolver.as_mut().and_then(|resolver| resolver.poll(self.now)) {
-            self.do_for_resolver(handle, step);
+            self.apply_resolver_step(handle, step);
             return true;
         }
         if let Some(output) = volume.layer.poll() {
@@ -416,7 +419,9 @@ impl ClientCore {
         if let Phase::Probing(probing) = &mut volume.phase {
             let action = probing.probe.poll_action();
             let is_one = action.is_some();
-            action.into_iter().for_each(|action| self.do_for_probe(handle, action));
+            action
+                .into_iter()
+                .for_each(|action| self.apply_probe_action(handle, action));
             return is_one;
         }
         let Some(action) = volume.coordinator().and_then(|coordinator| coordinator.poll_action()) else {
@@ -444,16 +449,16 @@ impl ClientCore {
                 self.send(&to, (handle, request), envelope);
             }
             replication::Action::Done { op, result } => {
-                volume.trips.ended(self.now);
+                volume.latency.record_completion(self.now);
                 volume.layer.set_time(self.now);
-                self.done(handle, op, result);
+                self.complete_op(handle, op, result);
             }
             replication::Action::Notice(notice) => self.notice(handle, notice),
-            replication::Action::Released => self.released(handle),
-            replication::Action::Meta(ask) => self.ask_for_coordinator(handle, ask),
-            replication::Action::Answer(answer) => self.actions.push_back(Action::Answer(answer)),
+            replication::Action::Released => self.handle_released(handle),
+            replication::Action::Meta(query) => self.forward_meta_query(handle, query),
+            replication::Action::TaskResponse(response) => self.actions.push_back(Action::TaskResponse(response)),
             replication::Action::ReadOrigin { read, range } => self.read_origin(handle, read, range),
-            replication::Action::Devices => self.more_devices(handle),
+            replication::Action::Devices => self.update_devices(handle),
             replication::Action::Copying => self.copying(handle),
             // The renewal starts when the metadata servers respond to the refresh.
             replication::Action::Renew => {
@@ -469,12 +474,12 @@ impl ClientCore {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if volume.layer.refuses(op) {
-            return self.done(handle, op, Err(replication::OpError::NoSpace));
+            return self.complete_op(handle, op, Err(replication::OpError::NoSpace));
         }
         match &mut volume.phase {
-            Phase::Idle => self.ask_attach(handle, [(op, operation)].into()),
+            Phase::Idle => self.request_attach(handle, [(op, operation)].into()),
             Phase::Probing(probing) => probing.probe.submit(now, op, operation),
-            Phase::Asking(asking) => asking.held.push_back((op, operation)),
+            Phase::Attaching(attaching) => attaching.held.push_back((op, operation)),
             Phase::Attached(attachment) => attachment.submit(now, op, operation),
             Phase::Detaching { .. } | Phase::Fenced | Phase::Gone(_) => {
                 unreachable!("the layer of a volume that has ended starts no operation")
@@ -495,12 +500,12 @@ impl ClientCore {
         if fenced && self.attach_again_for_device(handle) {
             return;
         }
-        let has_guests = fenced && self.tell_gate(handle, Gate::detached);
+        let has_guests = fenced && self.notify_gate(handle, Gate::detached);
         let volume = &self.volumes[&handle];
         if fenced && volume.only_probes && !volume.is_repair {
             self.probe_again(handle);
         } else if has_guests {
-            self.start_over(handle);
+            self.reset_after_takeover(handle);
         } else if fenced {
             self.end_attachment(handle, Phase::Fenced, &VolumeError::Fenced);
         }
@@ -512,8 +517,8 @@ impl ClientCore {
         volume.layer.close(error);
         if volume.is_repair {
             // Another client now holds the volume and takes over its repair.
-            volume.closing.get_or_insert(Closing {
-                by: self.now,
+            volume.closing.get_or_insert(CloseState {
+                deadline: self.now,
                 step: ClosingStep::FinishOperations,
             });
         }
@@ -522,7 +527,7 @@ impl ClientCore {
             Phase::Idle => self.reset_resolver(handle),
             _ => self.drop_resolver(handle),
         }
-        self.enter(handle, phase);
+        self.enter_phase(handle, phase);
     }
 
     fn correlation(&mut self) -> Correlation {

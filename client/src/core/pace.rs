@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use cairn_proto::replication::{Event, GuestLoad, Pace, Tally};
+use cairn_proto::replication::{Event, GuestLoad, OpStats, Pace};
 use cairn_proto::time::Time;
 
 use super::ClientCore;
@@ -61,9 +61,9 @@ const _: () = assert!(PaceLimits::DEFAULT.rate_start <= PaceLimits::DEFAULT.rate
 
 /// The state of the copy governor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum GovernorState {
     /// No guest is active, and copies are not limited.
-    Free,
+    Unlimited,
     /// Copies are paused, and the last ones are still in flight. Holds the number of intervals waited so far.
     Pause(u32),
     /// Copies are paused and none is in flight, so this interval measures the baseline guest latency.
@@ -76,7 +76,7 @@ enum Step {
 #[derive(Clone, Debug)]
 pub struct Governor {
     limits: PaceLimits,
-    step: Step,
+    step: GovernorState,
     rate: u64,
     idle: u32,
     /// Mean latency of each kind of operation without copies, in nanoseconds; zero if unknown.
@@ -88,7 +88,7 @@ impl Governor {
     pub fn new(limits: PaceLimits) -> Governor {
         Governor {
             limits,
-            step: Step::Free,
+            step: GovernorState::Unlimited,
             rate: limits.rate_start,
             idle: 0,
             baseline: [0; 4],
@@ -97,7 +97,7 @@ impl Governor {
 
     /// Starts a period of copying, and returns the copy rate for its first interval.
     pub fn begin(&mut self) -> Pace {
-        (self.step, self.idle) = (Step::Free, 0);
+        (self.step, self.idle) = (GovernorState::Unlimited, 0);
         Pace::Blocks(self.rate)
     }
 
@@ -110,35 +110,37 @@ impl Governor {
             self.idle = 0;
         }
         if self.idle >= self.limits.idle_intervals {
-            self.step = Step::Free;
+            self.step = GovernorState::Unlimited;
         } else if self.idle == 0 {
             self.step = self.step_with_guests(load);
         }
         match self.step {
-            Step::Free => Pace::Free,
-            Step::Pause(_) | Step::Measure => Pace::Paused,
-            Step::Run(_) => Pace::Blocks(self.rate),
+            GovernorState::Unlimited => Pace::Unlimited,
+            GovernorState::Pause(_) | GovernorState::Measure => Pace::Paused,
+            GovernorState::Run(_) => Pace::Blocks(self.rate),
         }
     }
 
-    fn step_with_guests(&mut self, load: &GuestLoad) -> Step {
+    fn step_with_guests(&mut self, load: &GuestLoad) -> GovernorState {
         match self.step {
-            Step::Free => Step::Pause(0),
-            Step::Pause(count) if load.in_flight && count < self.limits.pause_intervals => Step::Pause(count + 1),
-            // Copies may have slowed down the operations so far, so measure in the next interval.
-            Step::Pause(_) => Step::Measure,
-            Step::Measure => {
-                self.learn(load);
-                Step::Run(0)
+            GovernorState::Unlimited => GovernorState::Pause(0),
+            GovernorState::Pause(count) if load.in_flight && count < self.limits.pause_intervals => {
+                GovernorState::Pause(count + 1)
             }
-            Step::Run(count) if count >= self.limits.run_intervals => Step::Pause(0),
-            Step::Run(count) => match self.slowdown(load) {
+            // Copies may have slowed down the operations so far, so measure in the next interval.
+            GovernorState::Pause(_) => GovernorState::Measure,
+            GovernorState::Measure => {
+                self.learn(load);
+                GovernorState::Run(0)
+            }
+            GovernorState::Run(count) if count >= self.limits.run_intervals => GovernorState::Pause(0),
+            GovernorState::Run(count) => match self.slowdown(load) {
                 Some(percent) => {
                     self.adjust(percent);
-                    Step::Run(count + 1)
+                    GovernorState::Run(count + 1)
                 }
                 // The guests' workload has changed, so measure the baseline again.
-                None => Step::Pause(0),
+                None => GovernorState::Pause(0),
             },
         }
     }
@@ -156,7 +158,7 @@ impl Governor {
     /// Returns by how many percent the operations in `load` were slower than the baseline; `None` if most of them have
     /// no baseline.
     fn slowdown(&self, load: &GuestLoad) -> Option<u64> {
-        let is_known = |(known, tally): &(&u64, &Tally)| **known > 0 && tally.ops > 0;
+        let is_known = |(known, tally): &(&u64, &OpStats)| **known > 0 && tally.ops > 0;
         let known = || self.baseline.iter().zip(&load.kinds).filter(is_known);
         let ops: u64 = known().map(|(_, tally)| tally.ops).sum();
         if ops * 2 < load.ops() {
@@ -197,7 +199,7 @@ impl Pacing {
         Pacing {
             governor: Governor::new(limits),
             tick_at: None,
-            pace: Pace::Free,
+            pace: Pace::Unlimited,
             copying: 0,
         }
     }
@@ -309,7 +311,7 @@ mod tests {
 
         fn rate(&self) -> u64 {
             match self.pace {
-                Pace::Free => Self::FREE,
+                Pace::Unlimited => Self::FREE,
                 Pace::Blocks(rate) => rate.min(Self::FREE),
                 Pace::Paused => 0,
             }
@@ -325,7 +327,7 @@ mod tests {
                 in_flight: rate > 0,
                 ..GuestLoad::default()
             };
-            load.kinds[0] = Tally {
+            load.kinds[0] = OpStats {
                 ops: self.ops,
                 nanos: self.ops * self.base_us * (100 + slow) * 10,
             };
@@ -345,7 +347,7 @@ mod tests {
         let mut world = World::new(200, 20_000);
         world.ops = 0;
         world.intervals(5);
-        assert_eq!(world.pace, Pace::Free);
+        assert_eq!(world.pace, Pace::Unlimited);
         world.ops = 500;
         world.interval();
         assert_eq!(
@@ -374,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_that_change_what_they_do_are_measured_anew() {
+    fn guests_that_change_what_they_do_are_measured_again() {
         let mut world = World::new(200, 40_000);
         world.intervals(300);
         // Ten times as slow by themselves: not the copies' fault.
@@ -400,7 +402,7 @@ mod tests {
             let intervals = felt.len() as u64;
             for (ops, nanos, in_flight, kind) in felt {
                 match pace {
-                    Pace::Free => copied += LIMITS.rate_max,
+                    Pace::Unlimited => copied += LIMITS.rate_max,
                     Pace::Blocks(rate) => {
                         prop_assert!((LIMITS.rate_min..=LIMITS.rate_max).contains(&rate));
                         copied += rate;
@@ -410,7 +412,7 @@ mod tests {
                 paused_for = if pace == Pace::Paused { paused_for + 1 } else { 0 };
                 prop_assert!(paused_for <= LIMITS.pause_intervals * 2 + 4, "a pause of {} intervals", paused_for);
                 let mut load = GuestLoad { copying: true, in_flight, ..GuestLoad::default() };
-                load.kinds[kind] = Tally { ops, nanos: ops * nanos };
+                load.kinds[kind] = OpStats { ops, nanos: ops * nanos };
                 pace = governor.tick(&load);
             }
             // Of any few intervals at least one copies.

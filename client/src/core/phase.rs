@@ -7,22 +7,22 @@ use cairn_proto::ids::{DeviceId, Revision};
 use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
 use cairn_proto::time::{Time, earliest};
 
-use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaCall, MetaRequestId};
+use super::api::{GroupPhase, GroupStatus, HolderState, MemberRole, MemberStatus, MetaCall, MetaRequestId};
 use super::backoff::Backoff;
-use super::doubt::{Doubts, Verdict};
+use super::held_responses::{HeldResponses, Verdict};
 use super::keys::Capabilities;
 use super::limits::CoreLimits;
 use super::probe::Probe;
-use super::recovery::Reported;
+use super::recovery::RecoveryReport;
 
 /// The state of a volume's attachment (this client's right to write it).
 pub(super) enum Phase {
     /// No operation has needed an attachment yet.
     Idle,
     /// All operations so far were probes: reads served without attaching.
-    Probing(Box<Probing>),
+    Probing(Box<ProbeState>),
     /// The attachment has been requested from the metadata servers.
-    Asking(Asking),
+    Attaching(PendingAttach),
     /// The metadata servers have granted the attachment.
     Attached(Box<Attachment>),
     /// The volume is released on its devices, and the metadata servers are being notified.
@@ -37,22 +37,22 @@ pub(super) enum Phase {
 }
 
 /// The state of a volume that is read by probes, without taking it from its holder.
-pub(super) struct Probing {
+pub(super) struct ProbeState {
     pub(super) probe: Probe,
     /// The probe's metadata request in flight, if any.
-    pub(super) asked: Option<MetaRequestId>,
+    pub(super) meta_request: Option<MetaRequestId>,
 }
 
 /// The state of a pending request for an attachment.
-pub(super) struct Asking {
-    pub(super) question: MetaCall,
+pub(super) struct PendingAttach {
+    pub(super) call: MetaCall,
     /// Id of the request in flight; `None` during the backoff before a retry.
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
     /// For a renewal, the previous attachment. Kept because a metadata recovery may lose the record of the holder
     /// between the two attachments.
-    pub(super) former: Option<Box<Holding>>,
+    pub(super) former: Option<Box<HolderState>>,
     /// Operations waiting for the attachment. The volume layer's permits bound their number.
     pub(super) held: VecDeque<(OpToken, Operation)>,
 }
@@ -64,15 +64,15 @@ pub(super) struct Attachment {
     /// The devices whose connections this attachment uses.
     pub(super) devices: Vec<DeviceId>,
     /// The coordinator's metadata request in flight, if any.
-    pub(super) asked: Option<MetaRequestId>,
+    pub(super) meta_request: Option<MetaRequestId>,
     pub(super) refresh: Refresh,
     /// Device responses held back until the metadata servers confirm that the volume exists.
-    pub(super) doubts: Doubts,
+    pub(super) held_responses: HeldResponses,
     /// Whether the coordinator has requested that a new attachment replace this one.
     pub(super) wants_renewal: bool,
     /// Whether a rollback is waiting for this repair worker to release the volume.
-    pub(super) settles: bool,
-    pub(super) reporting: Reporting,
+    pub(super) blocks_rollback: bool,
+    pub(super) reporting: ReportState,
 }
 
 /// The state of an attachment's `Refresh` requests, which fetch device addresses and confirm that the volume exists.
@@ -82,12 +82,12 @@ pub(super) struct Refresh {
     pub(super) request: Option<MetaRequestId>,
     pub(super) is_wanted: bool,
     /// Time at which the last refresh request was sent.
-    pub(super) asked_at: Option<Time>,
-    pub(super) reported: Reported,
+    pub(super) requested_at: Option<Time>,
+    pub(super) recovery_report: RecoveryReport,
 }
 
 /// The state of an attachment's periodic status reports to the metadata servers.
-pub(super) struct Reporting {
+pub(super) struct ReportState {
     /// Time of the next check whether a report is due.
     pub(super) next_at: Time,
     /// Time at which the last report was sent.
@@ -95,14 +95,14 @@ pub(super) struct Reporting {
     /// The hash that represents the last report in the client's digest; 0 if the volume was unhealthy.
     pub(super) mark: u64,
     /// Time since which all groups have been healthy.
-    pub(super) whole_since: Option<Time>,
+    pub(super) healthy_since: Option<Time>,
     /// Number of blocks written back by early reads (rule 70), as of the last report.
     pub(super) written_back_blocks: u64,
 }
 
 /// The component that issued a metadata request, used to route the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Asker {
+pub(super) enum Requester {
     /// The request for an attachment.
     Attach,
     /// The notification that the volume was released.
@@ -116,17 +116,18 @@ pub(super) enum Asker {
 }
 
 impl Phase {
-    /// Returns the component that issued the request `answered`, and marks the request as no longer in flight. `None`
+    /// Returns the component that issued the request `handle_response`, and marks the request as no longer in flight. `None`
     /// if it is not this phase's request.
-    pub(super) fn take_request(&mut self, answered: MetaRequestId) -> Option<Asker> {
-        let take =
-            |request: &mut Option<MetaRequestId>, asker| request.take_if(|request| *request == answered).map(|_| asker);
+    pub(super) fn take_request(&mut self, completed: MetaRequestId) -> Option<Requester> {
+        let take = |request: &mut Option<MetaRequestId>, requester| {
+            request.take_if(|request| *request == completed).map(|_| requester)
+        };
         match self {
-            Phase::Asking(asking) => take(&mut asking.request, Asker::Attach),
-            Phase::Probing(probing) => take(&mut probing.asked, Asker::Probe),
-            Phase::Attached(attachment) => take(&mut attachment.refresh.request, Asker::Refresh)
-                .or_else(|| take(&mut attachment.asked, Asker::Coordinator)),
-            Phase::Detaching { request } => (*request == answered).then_some(Asker::Detach),
+            Phase::Attaching(attaching) => take(&mut attaching.request, Requester::Attach),
+            Phase::Probing(probing) => take(&mut probing.meta_request, Requester::Probe),
+            Phase::Attached(attachment) => take(&mut attachment.refresh.request, Requester::Refresh)
+                .or_else(|| take(&mut attachment.meta_request, Requester::Coordinator)),
+            Phase::Detaching { request } => (*request == completed).then_some(Requester::Detach),
             Phase::Idle | Phase::Fenced | Phase::Gone(_) => None,
         }
     }
@@ -134,7 +135,7 @@ impl Phase {
     /// Returns the next deadline of this phase, if any.
     pub(super) fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
         match self {
-            Phase::Asking(asking) if asking.request.is_none() => Some(asking.retry_at),
+            Phase::Attaching(attaching) if attaching.request.is_none() => Some(attaching.retry_at),
             Phase::Attached(attachment) => attachment.timeout(limits),
             Phase::Probing(probing) => probing.probe.poll_timeout(),
             _ => None,
@@ -149,16 +150,16 @@ impl Attachment {
             devices: coordinator.devices().collect(),
             coordinator,
             capabilities,
-            asked: None,
+            meta_request: None,
             refresh: Refresh::default(),
-            doubts: Doubts::default(),
+            held_responses: HeldResponses::default(),
             wants_renewal: false,
-            settles: false,
-            reporting: Reporting {
+            blocks_rollback: false,
+            reporting: ReportState {
                 next_at: now,
                 last_at: None,
                 mark: 0,
-                whole_since: None,
+                healthy_since: None,
                 written_back_blocks: 0,
             },
         }
@@ -173,15 +174,15 @@ impl Attachment {
     }
 
     /// Passes a device's response to the coordinator, or holds it back if the device has lost a replica.
-    pub(super) fn answered(&mut self, now: Time, device: DeviceId, answer: replication::Event) {
-        if self.doubts.is_harmless(&answer) {
-            return self.coordinator.handle(now, answer);
+    pub(super) fn handle_response(&mut self, now: Time, device: DeviceId, response: replication::Event) {
+        if self.held_responses.can_bypass(&response) {
+            return self.coordinator.handle(now, response);
         }
-        match self.doubts.weigh(device, answer) {
-            Verdict::Believed(answer) => self.coordinator.handle(now, answer),
+        match self.held_responses.classify(device, response) {
+            Verdict::Deliver(response) => self.coordinator.handle(now, response),
             // The response to a refresh sent earlier would not prove that the volume still exists, so issue a new one.
-            Verdict::Doubted => (self.refresh.request, self.refresh.is_wanted) = (None, true),
-            Verdict::Held => {}
+            Verdict::HoldAndVerify => (self.refresh.request, self.refresh.is_wanted) = (None, true),
+            Verdict::Hold => {}
         }
     }
 
@@ -189,7 +190,11 @@ impl Attachment {
     pub(super) fn refresh_due(&self, limits: &CoreLimits) -> Option<Time> {
         let refresh = &self.refresh;
         let is_due = refresh.is_wanted && refresh.request.is_none();
-        is_due.then(|| refresh.asked_at.map_or(Time::ZERO, |at| at + limits.refresh_interval))
+        is_due.then(|| {
+            refresh
+                .requested_at
+                .map_or(Time::ZERO, |at| at + limits.refresh_interval)
+        })
     }
 
     fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
@@ -202,9 +207,9 @@ impl Attachment {
 
     /// Returns whether every group is healthy: it has `replicas` in-sync, equal replicas, and no member is being
     /// filled.
-    pub(super) fn is_whole(&self, replicas: u8) -> bool {
+    pub(super) fn is_healthy(&self, replicas: u8) -> bool {
         let mut groups = self.coordinator.status().into_iter();
-        groups.all(|group| is_whole(&group, replicas.into()))
+        groups.all(|group| is_healthy(&group, replicas.into()))
     }
 
     /// Returns whether a new attachment could serve I/O almost immediately: all groups are serving, and their in-sync
@@ -226,7 +231,7 @@ impl Attachment {
     pub(super) fn awaits_equal_replicas(&self) -> bool {
         let status = self.coordinator.status();
         let is_up = |group: &GroupStatus| is_served(group) && in_sync(group).all(|member| member.joined);
-        let is_done = status.iter().all(has_equal_replicas) && self.coordinator.told().is_some();
+        let is_done = status.iter().all(has_equal_replicas) && self.coordinator.applied_revision().is_some();
         !is_done && status.iter().all(is_up)
     }
 }
@@ -250,7 +255,7 @@ fn has_equal_replicas(group: &GroupStatus) -> bool {
 
 /// Returns whether a group is healthy: it has at least `replicas` in-sync, equal replicas, and no member is being
 /// filled.
-fn is_whole(group: &GroupStatus, replicas: usize) -> bool {
+fn is_healthy(group: &GroupStatus, replicas: usize) -> bool {
     let is_sound = |member: &MemberStatus| {
         let equal = member.complete && member.joined && member.damaged_blocks == 0;
         match member.role {

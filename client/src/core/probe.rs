@@ -11,8 +11,8 @@ use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::{DeviceId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadAnswer, Seal};
-use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
+use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadResponse, Seal};
+use cairn_proto::replication::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
 use cairn_proto::time::Time;
 
 use super::api::{DeviceEntry, HeldVolume};
@@ -25,7 +25,7 @@ const SEAL: u64 = 0;
 #[derive(Debug)]
 pub(super) enum ProbeAction {
     /// Query the metadata servers for the volume's holder. At most one query is in flight.
-    Ask,
+    QueryHolder,
     /// Connect to the device at one of its addresses, presenting the holder's capability.
     Connect(DeviceEntry),
     /// Close the connection to a device.
@@ -45,11 +45,11 @@ pub(super) struct Probe {
     /// The holder and group configurations from the latest metadata response.
     held: Option<HeldVolume>,
     /// Number of metadata queries sent so far.
-    questions: u64,
+    queries_sent: u64,
     /// Whether a metadata query is in flight.
-    is_asking: bool,
+    is_querying: bool,
     /// Pending operations by request id. Ids are never reused.
-    reads: BTreeMap<u64, Reading>,
+    reads: BTreeMap<u64, ProbeRead>,
     last_read: u64,
     peers: BTreeMap<DeviceId, Peer>,
     /// Time of the next retry of failed steps.
@@ -58,27 +58,27 @@ pub(super) struct Probe {
 }
 
 /// A pending probe operation and the responses collected for it.
-struct Reading {
+struct ProbeRead {
     op: OpToken,
     operation: Operation,
-    asked: BTreeMap<DeviceId, Asked>,
+    requests: BTreeMap<DeviceId, ReadState>,
     /// The newest version of each block received so far. The content is `None` if the device with that version can't
     /// read it.
     blocks: Vec<Block>,
     /// The devices that could read all blocks, and the newest block versions among their responses.
-    sound: (BTreeSet<DeviceId>, Vec<Block>),
-    /// The value of `Probe::questions` when the last required device response arrived. The response to a later metadata
+    intact: (BTreeSet<DeviceId>, Vec<Block>),
+    /// The value of `Probe::queries_sent` when the last required device response arrived. The response to a later metadata
     /// query confirms that the data is current.
     complete: Option<u64>,
 }
 
 type Block = (BlockState, Option<Bytes>);
 
-fn keep_newest(known: &mut Vec<Block>, answer: &[Block]) {
+fn keep_newest(known: &mut Vec<Block>, received: &[Block]) {
     if known.is_empty() {
-        known.extend_from_slice(answer);
+        known.extend_from_slice(received);
     }
-    for (known, new) in known.iter_mut().zip(answer) {
+    for (known, new) in known.iter_mut().zip(received) {
         if (new.0.version, new.1.is_some()) > (known.0.version, known.1.is_some()) {
             known.clone_from(new);
         }
@@ -87,14 +87,14 @@ fn keep_newest(known: &mut Vec<Block>, answer: &[Block]) {
 
 /// The state of a probe's read request at one device.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum ReadState {
     Waiting,
     /// The device failed the request, which is retried later.
     Refused,
     /// The device has no replica of the group. That is true of every member if the holder died before creating any;
     /// otherwise it counts as a refusal.
     Empty,
-    Answered,
+    Responded,
 }
 
 /// The state of a probe's connection to one device.
@@ -103,31 +103,31 @@ struct Peer {
     is_up: bool,
     /// Whether a `Seal` request for the holder's generation is in flight.
     is_sealing: bool,
-    unanswered: u32,
+    outstanding: u32,
     /// Time of the device's last response, or of the first request after an idle period. Used to detect an unresponsive
     /// device.
-    heard: Time,
+    last_response_at: Time,
 }
 
-impl Reading {
-    fn new(op: OpToken, operation: Operation) -> Reading {
-        Reading {
+impl ProbeRead {
+    fn new(op: OpToken, operation: Operation) -> ProbeRead {
+        ProbeRead {
             op,
             operation,
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
             blocks: Vec::new(),
-            sound: Default::default(),
+            intact: Default::default(),
             complete: None,
         }
     }
 
     /// Merges a device's response, keeping the newest version of each block.
-    fn merge(&mut self, volume: VolumeId, device: DeviceId, answer: &ReadAnswer) {
+    fn merge(&mut self, volume: VolumeId, device: DeviceId, received: &ReadResponse) {
         let range = self.operation.range();
-        self.asked.insert(device, Asked::Answered);
-        let mut data = answer.bytes.iter().flat_map(blocks_of);
-        let mut blocks = Vec::with_capacity(answer.blocks.len());
-        for (state, i) in answer.blocks.iter().zip(0..range.count()) {
+        self.requests.insert(device, ReadState::Responded);
+        let mut data = received.bytes.iter().flat_map(blocks_of);
+        let mut blocks = Vec::with_capacity(received.blocks.len());
+        for (state, i) in received.blocks.iter().zip(0..range.count()) {
             let content = match state.content {
                 Content::Data(checksum) => {
                     let is_good = |content: &Bytes| block_checksum(volume, range.volume_block(i), content) == checksum;
@@ -135,7 +135,7 @@ impl Reading {
                     if content.is_none() {
                         // The device verified the block, so it was corrupted in transit. That does not count as damage
                         // (rule 39).
-                        self.asked.insert(device, Asked::Refused);
+                        self.requests.insert(device, ReadState::Refused);
                         return;
                     }
                     content
@@ -147,23 +147,27 @@ impl Reading {
         }
         keep_newest(&mut self.blocks, &blocks);
         if blocks.iter().all(|(_, content)| content.is_some()) {
-            self.sound.0.insert(device);
-            keep_newest(&mut self.sound.1, &blocks);
+            self.intact.0.insert(device);
+            keep_newest(&mut self.intact.1, &blocks);
         }
     }
 
     /// Returns whether all `members` report having no replica, which means that nothing was ever written.
     fn is_unwritten(&self, members: usize) -> bool {
-        let without = self.asked.values().filter(|asked| **asked == Asked::Empty);
+        let without = self.requests.values().filter(|state| **state == ReadState::Empty);
         members > 0 && without.count() == members
     }
 
     /// Returns whether a quorum of the `members` has responded, and either the newest version of each block was
     /// readable or all members have responded.
     fn is_complete(&self, settings: &VolumeSettings, members: usize) -> bool {
-        let answers = self.asked.values().filter(|asked| **asked == Asked::Answered).count();
-        answers >= settings.quorums.seal(members)
-            && (answers == members || self.blocks.iter().all(|(_, content)| content.is_some()))
+        let responses = self
+            .requests
+            .values()
+            .filter(|state| **state == ReadState::Responded)
+            .count();
+        responses >= settings.quorums.seal(members)
+            && (responses == members || self.blocks.iter().all(|(_, content)| content.is_some()))
     }
 
     fn outcome(self) -> Result<Outcome, OpError> {
@@ -173,7 +177,7 @@ impl Reading {
             return Ok(Outcome::Status(vec![(range.count(), true)]));
         }
         if let Operation::List { range, .. } = self.operation {
-            return Ok(Outcome::Listed(vec![(range.count(), Listed::Data)]));
+            return Ok(Outcome::Listed(vec![(range.count(), BlockChange::Data)]));
         }
         let mut read = ReadOutcome {
             blocks: Vec::with_capacity(self.blocks.len()),
@@ -193,8 +197,8 @@ impl Probe {
         Probe {
             settings,
             held: None,
-            questions: 0,
-            is_asking: false,
+            queries_sent: 0,
+            is_querying: false,
             reads: BTreeMap::new(),
             last_read: 0,
             peers: BTreeMap::new(),
@@ -233,32 +237,32 @@ impl Probe {
         if self.reads.is_empty() {
             self.retry_at = now + PROBE_INTERVAL;
         }
-        let mut read = Reading::new(op, operation);
-        read.complete = is_status.then_some(self.questions);
+        let mut read = ProbeRead::new(op, operation);
+        read.complete = is_status.then_some(self.queries_sent);
         self.insert(read);
         self.send_reads(now);
     }
 
-    fn insert(&mut self, read: Reading) {
+    fn insert(&mut self, read: ProbeRead) {
         self.last_read += 1;
         self.reads.insert(self.last_read, read);
     }
 
     /// Handles the response to the holder query. `held` is `None` if no other client holds the volume.
-    pub(super) fn told(&mut self, now: Time, held: Option<HeldVolume>) {
-        self.is_asking = false;
+    pub(super) fn handle_holder(&mut self, now: Time, held: Option<HeldVolume>) {
+        self.is_querying = false;
         let Some(held) = held else {
-            self.is_asking = true;
+            self.is_querying = true;
             return self.actions.push_back(ProbeAction::Attach);
         };
         if held.groups.len() < usize::from(self.settings.layout.stripes()) {
             return;
         }
         if self.held.as_ref().is_none_or(|before| !is_same(before, &held)) {
-            self.begin_anew();
+            self.restart_reads();
         }
         self.held = Some(held);
-        let confirmed = |read: &Reading| read.complete.is_some_and(|at| at < self.questions);
+        let confirmed = |read: &ProbeRead| read.complete.is_some_and(|at| at < self.queries_sent);
         let done: Vec<u64> = self
             .reads
             .iter()
@@ -273,19 +277,19 @@ impl Probe {
     }
 
     /// Handles a failed holder query. The next retry repeats it.
-    pub(super) fn not_told(&mut self) {
-        self.is_asking = false;
+    pub(super) fn handle_query_failure(&mut self) {
+        self.is_querying = false;
     }
 
     /// Restarts all reads because the holder or the members have changed, so that data already read may be stale.
-    fn begin_anew(&mut self) {
+    fn restart_reads(&mut self) {
         for device in std::mem::take(&mut self.peers).into_keys() {
             self.actions.push_back(ProbeAction::Disconnect(device));
         }
         for (_, read) in std::mem::take(&mut self.reads) {
             let is_read = matches!(read.operation, Operation::Read { .. });
             self.insert(match is_read {
-                true => Reading::new(read.op, read.operation),
+                true => ProbeRead::new(read.op, read.operation),
                 false => read,
             });
         }
@@ -294,7 +298,7 @@ impl Probe {
     /// Handles a completed `Hello` handshake with `device`.
     pub(super) fn connected(&mut self, now: Time, device: DeviceId) {
         if let Some(peer) = self.peers.get_mut(&device) {
-            (peer.is_up, peer.heard) = (true, now);
+            (peer.is_up, peer.last_response_at) = (true, now);
         }
         self.send_reads(now);
     }
@@ -308,24 +312,24 @@ impl Probe {
         }
         if let Some(peer) = self.peers.get_mut(&device) {
             // Reconnect at the next retry rather than immediately.
-            (peer.is_up, peer.heard) = (false, Time::ZERO);
+            (peer.is_up, peer.last_response_at) = (false, Time::ZERO);
         }
-        self.forget_asked(device);
+        self.forget_requests(device);
     }
 
-    fn forget_asked(&mut self, device: DeviceId) {
+    fn forget_requests(&mut self, device: DeviceId) {
         for read in self.reads.values_mut() {
-            read.asked
-                .retain(|of, asked| *of != device || *asked == Asked::Answered);
+            read.requests
+                .retain(|of, state| *of != device || *state == ReadState::Responded);
         }
     }
 
     /// Handles the response of `device` to the request `id`.
-    pub(super) fn answered(&mut self, now: Time, device: DeviceId, id: u64, message: Message) {
+    pub(super) fn handle_response(&mut self, now: Time, device: DeviceId, id: u64, message: Message) {
         let Some(peer) = self.peers.get_mut(&device) else {
             return;
         };
-        (peer.unanswered, peer.heard) = (peer.unanswered.saturating_sub(1), now);
+        (peer.outstanding, peer.last_response_at) = (peer.outstanding.saturating_sub(1), now);
         let failure = match &message {
             Message::Failed(failed) => Some(failed.kind),
             _ => None,
@@ -334,22 +338,22 @@ impl Probe {
             peer.is_sealing = false;
         } else if let Some(read) = self.reads.get_mut(&id).filter(|read| read.complete.is_none()) {
             match message {
-                Message::ReadAnswer(answer) if answer.blocks.len() == read.operation.range().count() as usize => {
-                    read.merge(self.settings.id, device, &answer);
+                Message::ReadAnswer(received) if received.blocks.len() == read.operation.range().count() as usize => {
+                    read.merge(self.settings.id, device, &received);
                 }
-                _ if failure == Some(FailureKind::NoReplica) => drop(read.asked.insert(device, Asked::Empty)),
-                _ => drop(read.asked.insert(device, Asked::Refused)),
+                _ if failure == Some(FailureKind::NoReplica) => drop(read.requests.insert(device, ReadState::Empty)),
+                _ => drop(read.requests.insert(device, ReadState::Refused)),
             }
         }
         match (failure, &self.held) {
             // There is a newer holder; get it from the metadata servers.
-            (Some(FailureKind::Fenced), _) => self.ask(),
+            (Some(FailureKind::Fenced), _) => self.query_holder(),
             // The device was restarted, and the holder has not sealed it again, and may never do so.
             (Some(FailureKind::NotSealed), Some(held)) if !peer.is_sealing => {
-                (peer.is_sealing, peer.unanswered) = (true, peer.unanswered + 1);
+                (peer.is_sealing, peer.outstanding) = (true, peer.outstanding + 1);
                 let mut groups = (0..).map(GroupIndex).zip(held.groups.iter().cloned());
                 let seal = Seal {
-                    named_in: groups.find(|(_, config)| config.names(device)).map(Box::new),
+                    named_in: groups.find(|(_, config)| config.has_device(device)).map(Box::new),
                     ..Seal::new(held.capability)
                 };
                 let seal = ProbeAction::Send(device, SEAL, Message::Seal(seal));
@@ -366,29 +370,30 @@ impl Probe {
             return;
         }
         self.retry_at = now + PROBE_INTERVAL;
-        let is_stuck = |peer: &Peer| (!peer.is_up || peer.unanswered > 0) && peer.heard + PROBE_SILENCE <= now;
+        let is_stuck =
+            |peer: &Peer| (!peer.is_up || peer.outstanding > 0) && peer.last_response_at + PROBE_SILENCE <= now;
         let stuck: Vec<DeviceId> = {
             let stuck = self.peers.iter().filter(|(_, peer)| is_stuck(peer));
             stuck.map(|(device, _)| *device).collect()
         };
         for device in stuck {
             self.peers.remove(&device);
-            self.forget_asked(device);
+            self.forget_requests(device);
             self.actions.push_back(ProbeAction::Disconnect(device));
         }
         for read in self.reads.values_mut() {
-            read.asked
-                .retain(|_, asked| !matches!(asked, Asked::Refused | Asked::Empty));
+            read.requests
+                .retain(|_, state| !matches!(state, ReadState::Refused | ReadState::Empty));
         }
         // The holder, the members or their addresses may have changed.
-        self.ask();
+        self.query_holder();
         self.send_reads(now);
     }
 
-    fn ask(&mut self) {
-        if !self.is_asking {
-            (self.is_asking, self.questions) = (true, self.questions + 1);
-            self.actions.push_back(ProbeAction::Ask);
+    fn query_holder(&mut self) {
+        if !self.is_querying {
+            (self.is_querying, self.queries_sent) = (true, self.queries_sent + 1);
+            self.actions.push_back(ProbeAction::QueryHolder);
         }
     }
 
@@ -396,7 +401,7 @@ impl Probe {
     /// enough responses.
     fn send_reads(&mut self, now: Time) {
         let Some(held) = self.held.take() else {
-            return self.ask();
+            return self.query_holder();
         };
         let mut is_complete = false;
         for (id, read) in &mut self.reads {
@@ -410,16 +415,16 @@ impl Probe {
             if read.complete.is_none() && read.is_unwritten(members.len()) {
                 let absent = (BlockState::ABSENT, Some(Bytes::new()));
                 read.blocks = vec![absent; range.count() as usize];
-                read.complete = Some(self.questions);
+                read.complete = Some(self.queries_sent);
             }
             // Any such quorum has every acknowledged write. A newer write that another device can't read is therefore
             // no error.
-            if read.complete.is_none() && read.sound.0.len() >= self.settings.quorums.seal(members.len()).max(1) {
-                read.blocks = std::mem::take(&mut read.sound.1);
-                read.complete = Some(self.questions);
+            if read.complete.is_none() && read.intact.0.len() >= self.settings.quorums.seal(members.len()).max(1) {
+                read.blocks = std::mem::take(&mut read.intact.1);
+                read.complete = Some(self.queries_sent);
             }
             if read.complete.is_none() && read.is_complete(&self.settings, members.len()) {
-                read.complete = Some(self.questions);
+                read.complete = Some(self.queries_sent);
             }
             if read.complete.is_some() {
                 is_complete = true;
@@ -433,7 +438,7 @@ impl Probe {
                 group,
                 layer: held.head,
                 range,
-                blocks: Blocks::Shown,
+                blocks: Blocks::Visible,
             };
             for device in members {
                 let Some(peer) = self.peers.get_mut(device) else {
@@ -444,12 +449,12 @@ impl Probe {
                     }
                     continue;
                 };
-                if peer.is_up && peer.unanswered < PROBE_REQUESTS_MAX && !read.asked.contains_key(device) {
-                    read.asked.insert(*device, Asked::Waiting);
-                    if peer.unanswered == 0 {
-                        peer.heard = now;
+                if peer.is_up && peer.outstanding < PROBE_REQUESTS_MAX && !read.requests.contains_key(device) {
+                    read.requests.insert(*device, ReadState::Waiting);
+                    if peer.outstanding == 0 {
+                        peer.last_response_at = now;
                     }
-                    peer.unanswered += 1;
+                    peer.outstanding += 1;
                     self.actions
                         .push_back(ProbeAction::Send(*device, *id, Message::Read(request)));
                 }
@@ -457,7 +462,7 @@ impl Probe {
         }
         self.held = Some(held);
         if is_complete {
-            self.ask();
+            self.query_holder();
         }
     }
 }
@@ -467,8 +472,8 @@ impl Peer {
         Peer {
             is_up: false,
             is_sealing: false,
-            unanswered: 0,
-            heard: now,
+            outstanding: 0,
+            last_response_at: now,
         }
     }
 }

@@ -11,7 +11,7 @@ use smallvec::smallvec;
 
 use super::ClientCore;
 use super::api::{Action, ConnId, DeviceEntry, MetaCall, MetaError, MetaReply, VolumeHandle};
-use super::phase::{Phase, Probing};
+use super::phase::{Phase, ProbeState};
 use super::probe::{Probe, ProbeAction};
 
 impl ClientCore {
@@ -24,13 +24,16 @@ impl ClientCore {
             _ if volume.description.kind.snapshot().is_some() => {}
             (Phase::Idle, true) => {
                 let probe = Probe::new(volume.settings());
-                volume.phase = Phase::Probing(Box::new(Probing { probe, asked: None }));
+                volume.phase = Phase::Probing(Box::new(ProbeState {
+                    probe,
+                    meta_request: None,
+                }));
             }
             (Phase::Probing(_), false) => self.attach_instead(handle),
             // The key arrives with the grant, and the volume layer starts no write without it. A clone likewise waits
             // for its origins.
             (Phase::Idle, false) if volume.layer.lacks_key() || volume.resolver.is_some() => {
-                self.ask_attach(handle, VecDeque::new())
+                self.request_attach(handle, VecDeque::new())
             }
             _ => {}
         }
@@ -38,14 +41,14 @@ impl ClientCore {
 
     fn attach_instead(&mut self, handle: VolumeHandle) {
         let held = self.stop_probing(handle);
-        self.ask_attach(handle, held);
+        self.request_attach(handle, held);
     }
 
     /// Stops probing, and returns the pending operations so that an attachment can perform them.
     fn stop_probing(&mut self, handle: VolumeHandle) -> VecDeque<(OpToken, Operation)> {
         let probe = self.probe(handle).expect("the caller checked the phase");
         let held = probe.take_operations().collect();
-        self.enter(handle, Phase::Idle);
+        self.enter_phase(handle, Phase::Idle);
         held
     }
 
@@ -66,10 +69,10 @@ impl ClientCore {
         });
     }
 
-    pub(super) fn do_for_probe(&mut self, handle: VolumeHandle, action: ProbeAction) {
+    pub(super) fn apply_probe_action(&mut self, handle: VolumeHandle, action: ProbeAction) {
         match action {
-            ProbeAction::Ask => self.ask_for_probe(handle, MetaCall::Probe),
-            ProbeAction::Attach => self.ask_for_probe(handle, MetaCall::AttachFree),
+            ProbeAction::QueryHolder => self.send_probe_query(handle, MetaCall::Probe),
+            ProbeAction::Attach => self.send_probe_query(handle, MetaCall::AttachFree),
             ProbeAction::Connect(DeviceEntry {
                 device,
                 addresses,
@@ -101,37 +104,37 @@ impl ClientCore {
                 };
                 self.actions.push_back(Action::Send { to, envelope });
             }
-            ProbeAction::Done(op, result) => self.done(handle, op, result),
+            ProbeAction::Done(op, result) => self.complete_op(handle, op, result),
         }
     }
 
-    fn ask_for_probe(&mut self, handle: VolumeHandle, question: MetaCall) {
-        let request = self.ask_meta(handle, question);
+    fn send_probe_query(&mut self, handle: VolumeHandle, call: MetaCall) {
+        let request = self.send_meta_request(handle, call);
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Phase::Probing(probing) = &mut volume.phase {
-            probing.asked = Some(request);
+            probing.meta_request = Some(request);
         }
     }
 
     /// Handles the response to a probe's metadata request, or its failure.
-    pub(super) fn told_probe(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
+    pub(super) fn handle_probe_reply(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let Some(probe) = self.probe(handle) else { return };
         match result {
-            Ok(MetaReply::Probed(held)) => probe.told(now, held),
+            Ok(MetaReply::Probed(held)) => probe.handle_holder(now, held),
             Ok(MetaReply::Attached {
                 grant,
-                described,
+                descriptor: described,
                 lineage,
                 groups,
                 devices,
             }) => {
                 let held = self.stop_probing(handle);
-                self.attached(handle, (grant, described, *lineage, groups, devices), held);
+                self.handle_attached(handle, (grant, described, *lineage, groups, devices), held);
             }
             // The attach request will be refused too, which fails all operations with the reason.
             Err(MetaError::NotFound(_) | MetaError::Refused(_)) => self.attach_instead(handle),
-            Err(MetaError::KeyUnavailable(why)) => self.refused(handle, why),
+            Err(MetaError::KeyUnavailable(why)) => self.handle_refusal(handle, why),
             // The probe retries later.
             Ok(_)
             | Err(
@@ -139,7 +142,7 @@ impl ClientCore {
                 | MetaError::Recovering(_)
                 | MetaError::UnknownKey(_)
                 | MetaError::Superseded(_),
-            ) => probe.not_told(),
+            ) => probe.handle_query_failure(),
         }
     }
 
@@ -152,7 +155,7 @@ impl ClientCore {
 
     /// Sends the `Hello` on a probe's new connection. It carries the holder's capability, as when one device reads from
     /// another.
-    pub(super) fn greet_for_probe(&mut self, conn: ConnId) {
+    pub(super) fn send_probe_hello(&mut self, conn: ConnId) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;
         };
@@ -167,7 +170,7 @@ impl ClientCore {
         });
     }
 
-    pub(super) fn frame_for_probe(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_probe_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;
         };
@@ -181,7 +184,7 @@ impl ClientCore {
                     probe.connected(now, device);
                 }
             }
-            message => probe.answered(now, device, envelope.correlation.0, message),
+            message => probe.handle_response(now, device, envelope.correlation.0, message),
         }
         self.touched.insert(handle);
     }

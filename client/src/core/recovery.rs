@@ -13,48 +13,52 @@ use cairn_proto::message::{Envelope, Message};
 use cairn_proto::time::Time;
 
 use super::ClientCore;
-use super::api::{Action, ChangeOutcome, ConnId, Holding, MetaCall, MetaError, MetaReply};
+use super::api::{Action, ChangeOutcome, ConnId, HolderState, MetaCall, MetaError, MetaReply};
 use super::limits::HOLDING_INTERVAL;
 use super::phase::Attachment;
 use super::volume::Volume;
 
 /// Whether the holder has reported its attachment to recovering metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Reported {
+pub(super) enum RecoveryReport {
     /// No recovery has requested a report.
     #[default]
-    NotAsked,
+    NotRequested,
     /// The report must be sent as the next metadata request.
     Due,
     /// The metadata servers acknowledged the report at this time.
-    At(Time),
+    AckedAt(Time),
 }
 
 impl Attachment {
     /// Schedules the holder's report, after the metadata servers have responded that they are recovering.
-    pub(super) fn meta_recovers(&mut self, now: Time) {
+    pub(super) fn schedule_recovery_report(&mut self, now: Time) {
         let refresh = &mut self.refresh;
         refresh.is_wanted = true;
-        match refresh.reported {
-            Reported::NotAsked => (refresh.reported, refresh.asked_at) = (Reported::Due, None),
-            Reported::At(at) if at + HOLDING_INTERVAL <= now => refresh.reported = Reported::Due,
-            Reported::At(_) | Reported::Due => {}
+        match refresh.recovery_report {
+            RecoveryReport::NotRequested => {
+                (refresh.recovery_report, refresh.requested_at) = (RecoveryReport::Due, None)
+            }
+            RecoveryReport::AckedAt(at) if at + HOLDING_INTERVAL <= now => {
+                refresh.recovery_report = RecoveryReport::Due
+            }
+            RecoveryReport::AckedAt(_) | RecoveryReport::Due => {}
         }
     }
 
     /// Returns the next metadata request: the holder's recovery report if it is due, otherwise `Refresh`.
-    pub(super) fn refresh_question(&self, is_repair_worker: bool) -> MetaCall {
-        if self.refresh.reported != Reported::Due {
+    pub(super) fn next_refresh_call(&self, is_repair_worker: bool) -> MetaCall {
+        if self.refresh.recovery_report != RecoveryReport::Due {
             return MetaCall::Refresh;
         }
-        MetaCall::Holding(self.holding(is_repair_worker))
+        MetaCall::ReportHolder(self.holder_state(is_repair_worker))
     }
 
-    pub(super) fn holding(&self, is_repair_worker: bool) -> Box<Holding> {
-        Box::new(Holding {
+    pub(super) fn holder_state(&self, is_repair_worker: bool) -> Box<HolderState> {
+        Box::new(HolderState {
             capability: *self.capabilities.newest(),
             is_repair_worker,
-            volume: self.coordinator.holding(),
+            volume: self.coordinator.recovery_report(),
         })
     }
 }
@@ -67,7 +71,7 @@ impl ClientCore {
 
     /// Passes an incarnation card received from a device to the driver for verification, if it is newer than the known
     /// one.
-    pub(super) fn card_shown(&mut self, card: &IncarnationCard) {
+    pub(super) fn handle_card(&mut self, card: &IncarnationCard) {
         if card.incarnation() > self.incarnation() {
             self.actions.push_back(Action::Incarnation(card.clone()));
         }
@@ -75,7 +79,7 @@ impl ClientCore {
 
     /// Adopts a higher cluster incarnation: forwards its card to all connected devices, and makes older attachments
     /// refresh at once.
-    pub(super) fn hear_of(&mut self, card: IncarnationCard) {
+    pub(super) fn adopt_incarnation(&mut self, card: IncarnationCard) {
         let incarnation = card.incarnation();
         if incarnation <= self.incarnation() {
             // After a root key rotation, the same incarnation has a newly signed card.
@@ -86,7 +90,7 @@ impl ClientCore {
         }
         self.card = Some(card);
         let connected = self.devices.values().filter(|device| device.is_up());
-        self.show_card(connected.filter_map(|device| device.conn()).collect());
+        self.send_card(connected.filter_map(|device| device.conn()).collect());
         for attachment in self.volumes.values_mut().filter_map(Volume::attachment) {
             if attachment.capabilities.newest().incarnation < incarnation {
                 // Abandon a request in flight, which may wait a long time for servers that no longer exist.
@@ -97,7 +101,7 @@ impl ClientCore {
     }
 
     /// Sends the highest known incarnation card on the connections `to`.
-    pub(super) fn show_card(&mut self, to: Vec<ConnId>) {
+    pub(super) fn send_card(&mut self, to: Vec<ConnId>) {
         if let Some(card) = self.card.clone().filter(|_| !to.is_empty()) {
             let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
             self.actions.push_back(Action::Send {
@@ -109,7 +113,7 @@ impl ClientCore {
 
     /// Converts responses that say nothing about the volume into `Unreachable`: those from servers replaced by a
     /// recovery, and "unknown key" errors unless the key is revoked.
-    pub(super) fn believe(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
+    pub(super) fn filter_stale_reply(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
         match result {
             Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => Err(
                 MetaError::Unreachable("a recovery has replaced the server that answered".to_string()),
@@ -133,7 +137,7 @@ fn incarnation_of(reply: &MetaReply) -> Option<ClusterIncarnation> {
         MetaReply::Configured(outcomes) => match outcomes.first()? {
             ChangeOutcome::Committed(config) | ChangeOutcome::Refused { config, .. } => config,
         },
-        MetaReply::Attached { .. } | MetaReply::Detached | MetaReply::Noted => return None,
+        MetaReply::Attached { .. } | MetaReply::Detached | MetaReply::HolderRecorded => return None,
     };
     Some(config.origin.incarnation)
 }

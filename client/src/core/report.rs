@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_proto::checksum::mark;
+use cairn_proto::checksum::element_hash;
 use cairn_proto::replication;
 use cairn_proto::time::Time;
 
@@ -25,7 +25,7 @@ pub(super) struct Digests {
 }
 
 impl Digests {
-    pub(super) fn answered(&mut self, sum: u64) {
+    pub(super) fn handle_response(&mut self, sum: u64) {
         self.confirmed = (sum == self.sent.0).then_some(self.sent.1);
     }
 }
@@ -42,7 +42,7 @@ fn mark_of(report: &AttachmentReport) -> u64 {
         .groups
         .iter()
         .flat_map(|group| [group.epoch.0, group.damage_found, group.damage_repaired]);
-    mark(head.into_iter().chain(groups))
+    element_hash(head.into_iter().chain(groups))
 }
 
 impl ClientCore {
@@ -52,7 +52,7 @@ impl ClientCore {
         opened.is_repair = true;
         let before = self.volumes.insert(handle, opened);
         assert!(before.is_none(), "{handle:?} is open already");
-        self.ask_attach(handle, VecDeque::new());
+        self.request_attach(handle, VecDeque::new());
     }
 
     /// Sends the status reports that are due, in batches. Closes volumes whose repair is finished.
@@ -70,18 +70,25 @@ impl ClientCore {
             if attachment.reporting.next_at > now {
                 continue;
             }
-            let is_whole = attachment.is_whole(volume.description.replicas);
-            let has_chores = attachment.coordinator.has_chores();
+            let is_healthy = attachment.is_healthy(volume.description.replicas);
+            let has_background_work = attachment.coordinator.has_background_work();
             let reporting = &mut attachment.reporting;
             reporting.next_at = now + limits.report_interval;
-            reporting.whole_since = reporting.whole_since.filter(|_| is_whole).or(is_whole.then_some(now));
-            let whole_for = reporting.whole_since.map(|since| now.saturating_since(since));
-            if volume.is_repair && whole_for.is_some_and(|span| span >= limits.repair_whole_for) && !has_chores {
+            reporting.healthy_since = reporting
+                .healthy_since
+                .filter(|_| is_healthy)
+                .or(is_healthy.then_some(now));
+            let healthy_for = reporting.healthy_since.map(|since| now.saturating_since(since));
+            if volume.is_repair
+                && healthy_for.is_some_and(|span| span >= limits.repair_healthy_for)
+                && !has_background_work
+            {
                 repaired.push(*handle);
             }
-            let is_recent = |at| is_whole && !has_chores && now.saturating_since(at) < limits.report_interval_whole;
+            let is_recent =
+                |at| is_healthy && !has_background_work && now.saturating_since(at) < limits.report_interval_healthy;
             // A volume that has just become healthy is reported at once.
-            if reporting.last_at.is_some_and(is_recent) && whole_for.is_some_and(|span| !span.is_zero()) {
+            if reporting.last_at.is_some_and(is_recent) && healthy_for.is_some_and(|span| !span.is_zero()) {
                 continue;
             }
             let groups = attachment.coordinator.status();
@@ -100,8 +107,8 @@ impl ClientCore {
                 groups,
             };
             let mut members = report.groups.iter().flat_map(|group| &group.members);
-            if is_whole
-                && !has_chores
+            if is_healthy
+                && !has_background_work
                 && !volume.is_repair
                 && members.all(|it| it.connected && it.complete && it.lacking_blocks == 0)
             {
@@ -113,7 +120,7 @@ impl ClientCore {
                 reports.push(report);
             }
         }
-        if digest != 0 && now.saturating_since(self.digests.sent.1) >= limits.report_interval_whole / 2 {
+        if digest != 0 && now.saturating_since(self.digests.sent.1) >= limits.report_interval_healthy / 2 {
             self.digests.sent = (digest, now);
             self.actions.push_back(Action::Digest(digest));
         }
@@ -136,7 +143,7 @@ impl ClientCore {
     }
 
     /// Handles the metadata servers' response to a status report.
-    pub(super) fn advised(&mut self, advice: &[Advice]) {
+    pub(super) fn handle_advice(&mut self, advice: &[Advice]) {
         let now = self.now;
         let mut give_way = Vec::new();
         for advice in advice {
@@ -147,18 +154,18 @@ impl ClientCore {
                 if let Some(attachment) = volume.attachment() {
                     attachment.refresh.is_wanted |= advice.revision > attachment.revision();
                     if advice.recovering {
-                        attachment.meta_recovers(now);
+                        attachment.schedule_recovery_report(now);
                     }
                 }
                 // An idle block device would otherwise not notice that it was fenced.
                 let is_old = volume
                     .coordinator()
                     .is_some_and(|it| it.generation() < advice.generation);
-                let looks = advice.look || (is_old && self.gates.device_turn(advice.id, *handle).is_some());
-                if advice.give_way && volume.is_repair {
+                let looks = advice.should_refresh || (is_old && self.gates.device_turn(advice.id, *handle).is_some());
+                if advice.should_release && volume.is_repair {
                     give_way.push(*handle);
                 } else if let Some(coordinator) = volume.coordinator().filter(|_| looks) {
-                    coordinator.handle(now, replication::Event::Look);
+                    coordinator.handle(now, replication::Event::ConfigsChanged);
                     self.touched.insert(*handle);
                 }
             }

@@ -35,8 +35,8 @@ impl ClientCore {
                 continue;
             };
             attachment.refresh.is_wanted |= task.revision > attachment.revision();
-            attachment.settles |= is_repair && task.step == Step::Settle;
-            let event = replication::Event::Task(task.clone(), attachment.capabilities.described);
+            attachment.blocks_rollback |= is_repair && task.step == Step::Settle;
+            let event = replication::Event::Task(task.clone(), attachment.capabilities.descriptor_size);
             attachment.coordinator.handle(self.now, event);
             self.touched.insert(*handle);
         }
@@ -70,7 +70,7 @@ impl ClientCore {
     /// Closes a repair worker's volume as soon as its replicas are equal, if a rollback is waiting for the release.
     pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
         let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
-        if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_replicas()) {
+        if attachment.is_some_and(|attachment| attachment.blocks_rollback && attachment.has_equal_replicas()) {
             self.close(handle);
         }
     }

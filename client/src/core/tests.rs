@@ -168,7 +168,7 @@ impl Bench {
             key: Fingerprint([0; 32]),
             chunks: 32,
             chain: Vec::new(),
-            end: ChainEnd::Whole,
+            end: ChainEnd::Complete,
             encryption: Encryption::None,
             lineage: Lineage::default(),
             answers: Vec::new(),
@@ -227,10 +227,10 @@ impl Bench {
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));
                 }
                 Action::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
-                Action::Answer(answer) => self.answers.push(answer.reply),
+                Action::TaskResponse(answer) => self.answers.push(answer.reply),
                 Action::Closed { .. } => self.closed = true,
                 Action::Notice { notice, .. } => self.words.push(notice.to_string()),
-                Action::DeviceNotice { words, .. } => self.words.push(words),
+                Action::DeviceNotice { message: words, .. } => self.words.push(words),
             }
         }
     }
@@ -244,27 +244,31 @@ impl Bench {
     }
 
     fn meta(&mut self, request: &MetaRequest) {
-        self.asked.push(request.question.clone());
-        if let Some(error) = self.metadata.refusal(&request.question, self.holder) {
+        self.asked.push(request.call.clone());
+        if let Some(error) = self.metadata.refusal(&request.call, self.holder) {
             let request = request.request;
             let result = Err(error);
-            return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
+            return self
+                .core
+                .handle(self.now, Event::Meta(MetaResponse { request, result }));
         }
-        if request.question == MetaCall::AttachFree && std::mem::take(&mut self.rival) {
+        if request.call == MetaCall::AttachFree && std::mem::take(&mut self.rival) {
             self.taken_by_another();
         }
         let holder = if self.holder { ClientId([8; 16]) } else { US };
-        if !request.question.may_attach(US, Some(holder)) {
+        if !request.call.may_attach(US, Some(holder)) {
             let result = Err(MetaError::Superseded(Generation::new(self.generation).unwrap()));
             let request = request.request;
-            return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
+            return self
+                .core
+                .handle(self.now, Event::Meta(MetaResponse { request, result }));
         }
         let devices = self.nodes.keys().map(|device| DeviceEntry {
             device: *device,
             addresses: vec!["node:7000".to_string()],
             ..DeviceEntry::default()
         });
-        let reply = match &request.question {
+        let reply = match &request.call {
             MetaCall::Attach
             | MetaCall::AttachFor(_)
             | MetaCall::AttachFree
@@ -275,14 +279,14 @@ impl Bench {
                 let capability = self.capability(request.id, Rights::Write);
                 MetaReply::Attached {
                     lineage: self.lineage.clone().into(),
-                    described: self.metadata.described(),
+                    descriptor: self.metadata.described(),
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
                     devices: devices.collect(),
                 }
             }
             MetaCall::Sources { with_keys, .. } => self.sources(*with_keys, &devices.collect::<Vec<_>>()),
-            MetaCall::Holding(_) => MetaReply::Noted,
+            MetaCall::ReportHolder(_) => MetaReply::HolderRecorded,
             MetaCall::Detach { .. } => MetaReply::Detached,
             MetaCall::Refresh | MetaCall::Amend { .. } => MetaReply::Refreshed {
                 lineage: self.lineage.clone().into(),
@@ -309,7 +313,7 @@ impl Bench {
                 MetaReply::Configured(changes.iter().map(|change| configure(configs, change)).collect())
             }
         };
-        let result = if self.held && request.question == MetaCall::AttachForRepair {
+        let result = if self.held && request.call == MetaCall::AttachForRepair {
             Err(MetaError::Refused("a guest holds it".to_string()))
         } else if self.meta_down {
             Err(MetaError::Unreachable("no leader".to_string()))
@@ -319,7 +323,8 @@ impl Bench {
             Ok(reply)
         };
         let request = request.request;
-        self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
+        self.core
+            .handle(self.now, Event::Meta(MetaResponse { request, result }));
     }
 
     fn serve(&mut self, conn: ConnId, envelope: Envelope) {
@@ -388,7 +393,7 @@ fn configure(configs: &mut [GroupConfig], change: &ConfigChange) -> ChangeOutcom
     if change.epoch.0 + 500 < now.epoch.0 {
         let config = now.clone();
         let words = "it was recovered".to_string();
-        return ChangeOutcome::Refused { config, words };
+        return ChangeOutcome::Refused { config, reason: words };
     }
     assert_eq!(change.epoch, now.epoch);
     let members: Vec<DeviceId> = change.in_sync.iter().chain(&change.joining).copied().collect();
@@ -468,13 +473,13 @@ impl Node {
             }
             Message::Read(read) if read.holder.generation >= self.seal => {
                 let held = (read.range.start()..read.range.end()).map(|at| self.blocks.get(&(read.range.chunk(), at)));
-                Message::ReadAnswer(ReadAnswer {
+                Message::ReadAnswer(ReadResponse {
                     blocks: held
                         .clone()
                         .map(|held| held.map_or(BlockState::ABSENT, |held| held.0))
                         .collect(),
                     bytes: held.flatten().map(|held| held.1.clone()).collect(),
-                    ..ReadAnswer::default()
+                    ..ReadResponse::default()
                 })
             }
             Message::Copy(_) | Message::CopyHole(_) => durable,

@@ -19,7 +19,7 @@ pub(super) struct Volume {
     /// Resolves reads through the chain of snapshots; `None` for a plain volume.
     pub(super) resolver: Option<Box<Resolver>>,
     pub(super) phase: Phase,
-    pub(super) trips: super::Trips,
+    pub(super) latency: super::LatencyStats,
     /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
     /// Whether all operations so far were probes (reads that need no attachment).
@@ -34,13 +34,13 @@ pub(super) struct Volume {
     /// Time of the next retry of writes that wait for free space.
     pub(super) retry_at: Option<Time>,
     /// Progress of closing the volume; `None` until a close is requested.
-    pub(super) closing: Option<Closing>,
+    pub(super) closing: Option<CloseState>,
 }
 
 /// The state of a volume that is being closed.
-pub(super) struct Closing {
+pub(super) struct CloseState {
     /// Deadline at which the volume is closed, even if the graceful close is unfinished.
-    pub(super) by: Time,
+    pub(super) deadline: Time,
     pub(super) step: ClosingStep,
 }
 
@@ -68,7 +68,7 @@ impl Volume {
             resolver: Resolver::of(handle, description.kind, limits.replication.planted),
             description,
             phase: Phase::Idle,
-            trips: Default::default(),
+            latency: Default::default(),
             is_repair: false,
             only_probes: true,
             guest_writes: Map::default(),
@@ -102,8 +102,8 @@ impl Volume {
     /// Returns the earliest deadline of the volume's timers.
     pub(super) fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
         let closing = self.closing.as_ref().map(|closing| match closing.step {
-            ClosingStep::EqualizeReplicas { until } => until.min(closing.by),
-            ClosingStep::FinishOperations | ClosingStep::Release => closing.by,
+            ClosingStep::EqualizeReplicas { until } => until.min(closing.deadline),
+            ClosingStep::FinishOperations | ClosingStep::Release => closing.deadline,
         });
         let resolver = self.resolver.as_ref().and_then(|resolver| resolver.timeout());
         earliest([
@@ -119,7 +119,7 @@ impl Volume {
     pub(super) fn status(&self) -> VolumeStatus {
         let (attachment, groups) = match &self.phase {
             Phase::Idle | Phase::Probing(_) | Phase::Detaching { .. } => (AttachmentPhase::Idle, Vec::new()),
-            Phase::Asking(_) => (AttachmentPhase::Asking, Vec::new()),
+            Phase::Attaching(_) => (AttachmentPhase::Attaching, Vec::new()),
             Phase::Attached(attachment) => {
                 let coordinator = &attachment.coordinator;
                 (

@@ -18,14 +18,14 @@ use super::phase::Phase;
 use super::volume::Volume;
 
 #[derive(Default)]
-pub(super) struct Waits {
+pub(super) struct StallMonitor {
     /// Time of the next check for stalled operations; `None` while no operation is pending.
     tick_at: Option<Time>,
     /// The volumes that were reported as stalled in the last report.
     reported: BTreeSet<VolumeId>,
 }
 
-impl Waits {
+impl StallMonitor {
     /// Arms the stall timer for a new pending operation, unless it is already set.
     pub(super) fn watch(&mut self, now: Time) {
         self.tick_at.get_or_insert(now + WAIT_REPORTED_AFTER);
@@ -81,7 +81,7 @@ impl Volume {
     /// Returns the most severe reason for which the volume's pending operations are waiting.
     fn wait_reason(&self) -> WaitReason {
         let (groups, awaited) = match &self.phase {
-            Phase::Asking(_) => return WaitReason::Attachment,
+            Phase::Attaching(_) => return WaitReason::Attachment,
             _ if self.layer.lacks_key() => return WaitReason::Key,
             Phase::Attached(attachment) => (
                 attachment.coordinator.status(),

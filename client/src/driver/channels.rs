@@ -90,7 +90,7 @@ impl Channels {
 
     /// Determines from the node's `first` frame whether the connection is shared. Returns the sessions that waited for
     /// this; they are removed from the connection unless it is shared.
-    pub(super) fn learn(&mut self, first: &Message) -> Vec<Session> {
+    pub(super) fn detect_sharing(&mut self, first: &Message) -> Vec<Session> {
         let waiting = self.sessions().skip(1).collect();
         if matches!(first, Message::Credit(_)) {
             self.sharing = Sharing::Shared;

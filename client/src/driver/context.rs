@@ -20,11 +20,11 @@ use super::mailbox::{Address, Command};
 use super::meta::Job;
 use super::meta::snapshots::{select_id, select_name};
 use super::snapshots::BasesRequest;
-use super::socket::Calls;
+use super::socket::SyscallCounts;
 use super::thread::{Driver, Phase};
 use super::volumes::disk_id;
 use crate::core::api::{self, MetaError, VolumeDescription};
-use crate::fencing::api::{Carried, ClaimMode, GuestEvent, SessionId};
+use crate::fencing::api::{ClaimMode, GuestEvent, SessionId, TakeoverState};
 use crate::frontend::{BlockDevice, Departure, DeviceState, Event, Frontend, Lookup, Tag};
 use crate::volume::api::VolumeOp;
 
@@ -57,7 +57,7 @@ impl Context<'_> {
 
     /// Returns the thread's system call counters, for the frontend to increment.
     #[inline]
-    pub fn calls(&mut self) -> &mut Calls {
+    pub fn calls(&mut self) -> &mut SyscallCounts {
         &mut self.driver.calls
     }
 
@@ -112,7 +112,7 @@ impl Context<'_> {
     }
 
     /// Makes the driver call [`Frontend::poll`] repeatedly while the thread is awake, until it calls
-    /// [`Frontend::rest`].
+    /// [`Frontend::stop_polling`].
     pub fn keep_polling(&mut self) {
         self.driver.polled.insert(self.slot.id.key);
     }
@@ -138,8 +138,12 @@ impl Context<'_> {
     /// Too many metadata requests are queued. No event follows.
     pub fn list_bases(&mut self, tag: Tag, name: Option<&str>, timeout: Duration) -> Result<(), MetaError> {
         let disk = name.map_or_else(|| select_id(disk_id(self.volume())), select_name);
-        let asker = (self.slot.id, tag);
-        self.driver.ask(Job::Bases(BasesRequest { disk, asker, timeout }))
+        let requester = (self.slot.id, tag);
+        self.driver.enqueue_job(Job::Bases(BasesRequest {
+            disk,
+            requester,
+            timeout,
+        }))
     }
 
     /// Opens a described volume, moving the frontend to that volume's thread if necessary. The frontend's next event is
@@ -169,7 +173,7 @@ impl Context<'_> {
 
     /// Stops using the volume, and signals `reply` once its attachment is released, or immediately if it has other
     /// users.
-    pub fn leave_and_tell(&mut self, reply: oneshot::Sender<()>) {
+    pub fn leave_and_notify(&mut self, reply: oneshot::Sender<()>) {
         if let Some(entry) = self.leave_volume() {
             self.driver.volumes.when_closed(entry, reply);
         }
@@ -220,7 +224,8 @@ impl Context<'_> {
                 .core
                 .handle(self.driver.now, api::Event::Plugged(handle, session, Box::new(arrival)));
         } else {
-            self.driver.tell_gate(volume.id, GuestEvent::Arrived(session, arrival));
+            self.driver
+                .notify_gate(volume.id, GuestEvent::Arrived(session, arrival));
         }
         (self.slot.session, self.slot.is_in_session) = (Some(session), true);
     }
@@ -233,7 +238,7 @@ impl Context<'_> {
     /// The volume is not [open](Self::is_open).
     pub fn begin_device(&mut self, device: &BlockDevice) {
         if self.volume().kind.snapshot().is_some() {
-            return self.address().tell(Event::Device(DeviceState::Serving));
+            return self.address().notify(Event::Device(DeviceState::Serving));
         }
         let node = device.node.as_ref().map_or(String::new(), |node| {
             format!(
@@ -244,7 +249,7 @@ impl Context<'_> {
         let guest = Guest {
             name: device.name,
             family: device.family.as_deref().map(Family::of_id),
-            words: format!("a block device{node}"),
+            description: format!("a block device{node}"),
             ..Guest::default()
         };
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
@@ -252,18 +257,18 @@ impl Context<'_> {
 
     /// Returns the state that another process needs to continue this session. `None` if only this process can serve the
     /// session (rule D5).
-    pub fn carried(&self) -> Option<Carried> {
+    pub fn takeover_state(&self) -> Option<TakeoverState> {
         match self.slot.session.filter(|_| self.slot.is_in_session) {
-            Some(session) => self.driver.core.carried(self.volume().id, session),
-            None => Some(Carried::default()),
+            Some(session) => self.driver.core.takeover_state(self.volume().id, session),
+            None => Some(TakeoverState::default()),
         }
     }
 
     /// Marks the session that has just begun as the continuation of a session handed over by another process (rule D9).
-    pub fn carry_on(&mut self, carried: Carried) {
+    pub fn resume_session(&mut self, carried: TakeoverState) {
         if let Some(session) = self.slot.session {
             self.driver
-                .tell_gate(self.volume().id, GuestEvent::CarriedIn(session, carried));
+                .notify_gate(self.volume().id, GuestEvent::TransferredIn(session, carried));
         }
     }
 
@@ -274,25 +279,25 @@ impl Context<'_> {
             return;
         };
         self.slot.is_in_session = false;
-        let said_goodbye = departure == Departure::Goodbye;
+        let clean_exit = departure == Departure::Clean;
         let event = match departure {
-            Departure::Carried => GuestEvent::CarriedOut(session),
-            Departure::Lost | Departure::Goodbye => GuestEvent::Left { session, said_goodbye },
+            Departure::Transferred => GuestEvent::TransferredOut(session),
+            Departure::Lost | Departure::Clean => GuestEvent::Left { session, clean_exit },
             Departure::Stopped { rings, is_handover } => GuestEvent::Stopped {
                 session,
                 rings,
                 is_handover,
             },
         };
-        self.driver.tell_gate(self.volume().id, event);
+        self.driver.notify_gate(self.volume().id, event);
     }
 
     /// Reports that the guest `name`, which disconnected without a shutdown notice, has ended permanently. Forwarded to
     /// the thread that serves `volume`.
     pub fn guest_ended(&mut self, volume: VolumeId, name: GuestName) {
-        match self.driver.peers.elsewhere(volume) {
+        match self.driver.peers.other_thread_of(volume) {
             Some(home) => self.driver.peers.send(home, Command::GuestEnded(volume, name)),
-            None => self.driver.tell_gate(volume, GuestEvent::Ended(name)),
+            None => self.driver.notify_gate(volume, GuestEvent::Ended(name)),
         }
     }
 }

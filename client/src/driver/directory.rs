@@ -31,9 +31,9 @@ pub(super) struct Directory(Mutex<Entries>);
 struct Entries {
     /// The thread assigned to each volume. Entries never change, because a thread remembers a volume's guests even
     /// after closing it, and two threads would take the volume from each other.
-    homes: BTreeMap<VolumeId, ThreadIndex>,
+    threads: BTreeMap<VolumeId, ThreadIndex>,
     /// Number of volumes assigned to each thread.
-    homed: Vec<usize>,
+    volume_counts: Vec<usize>,
     open: BTreeMap<DiskId, VolumeDescription>,
 }
 
@@ -41,8 +41,8 @@ impl Directory {
     pub(super) fn new(threads: usize) -> Directory {
         assert!(threads > 0, "a client has a thread");
         Directory(Mutex::new(Entries {
-            homes: BTreeMap::new(),
-            homed: vec![0; threads],
+            threads: BTreeMap::new(),
+            volume_counts: vec![0; threads],
             open: BTreeMap::new(),
         }))
     }
@@ -54,8 +54,12 @@ impl Directory {
     /// Returns the thread that serves `volume` and its snapshots. A new volume goes to the thread with the fewest
     /// volumes, where open ones count double. Closed ones still count, because tools open volumes one by one before
     /// their VMs start.
-    pub(super) fn home_of(&self, volume: VolumeId) -> ThreadIndex {
-        let Entries { homes, homed, open } = &mut *self.entries();
+    pub(super) fn thread_of(&self, volume: VolumeId) -> ThreadIndex {
+        let Entries {
+            threads: homes,
+            volume_counts: homed,
+            open,
+        } = &mut *self.entries();
         if let Some(home) = homes.get(&volume) {
             return *home;
         }
@@ -96,7 +100,7 @@ impl Directory {
     }
 
     /// Returns the description of the open disk called `name`, if any.
-    pub(super) fn known(&self, name: &str) -> Option<VolumeDescription> {
+    pub(super) fn find_open(&self, name: &str) -> Option<VolumeDescription> {
         self.entries().open.values().find(|disk| disk.name == name).cloned()
     }
 
@@ -125,7 +129,7 @@ mod tests {
     #[test]
     fn a_new_volume_goes_to_the_thread_with_the_fewest_volumes_and_stays_there() {
         let directory = Directory::new(3);
-        let home = |id| directory.home_of(VolumeId(id)).0;
+        let home = |id| directory.thread_of(VolumeId(id)).0;
         assert_eq!([1, 2, 3, 4].map(home), [2, 1, 0, 2]);
         directory.opened(&disk(2, "b"));
         directory.opened(&disk(3, "c"));
@@ -137,20 +141,20 @@ mod tests {
     #[test]
     fn volumes_that_a_tool_opens_one_by_one_do_not_all_go_to_the_idle_thread() {
         let directory = Directory::new(2);
-        directory.home_of(VolumeId(1));
+        directory.thread_of(VolumeId(1));
         directory.opened(&disk(1, "busy"));
-        let on_first = (2..22).filter(|id| directory.home_of(VolumeId(*id)).0 == 0);
+        let on_first = (2..22).filter(|id| directory.thread_of(VolumeId(*id)).0 == 0);
         assert_eq!(on_first.count(), 11);
     }
 
     #[test]
     fn beyond_the_bound_volumes_keep_their_thread_without_an_entry() {
         let directory = Directory::new(3);
-        let homes = || (0..HOMES_MAX as u64 + 9).map(|id| directory.home_of(VolumeId(id)));
+        let homes = || (0..HOMES_MAX as u64 + 9).map(|id| directory.thread_of(VolumeId(id)));
         let first: Vec<ThreadIndex> = homes().collect();
         directory.opened(&disk(1, "a"));
         assert!(homes().eq(first));
-        assert_eq!(directory.entries().homes.len(), HOMES_MAX);
+        assert_eq!(directory.entries().threads.len(), HOMES_MAX);
     }
 
     #[test]
@@ -158,8 +162,8 @@ mod tests {
         let directory = Directory::new(2);
         directory.opened(&disk(1, "a"));
         directory.opened(&disk(2, "a"));
-        assert_eq!(directory.known("a").map(|disk| disk.id), Some(VolumeId(2)));
+        assert_eq!(directory.find_open("a").map(|disk| disk.id), Some(VolumeId(2)));
         directory.closed((VolumeId(2), None));
-        assert!(directory.known("a").is_none());
+        assert!(directory.find_open("a").is_none());
     }
 }

@@ -17,7 +17,7 @@ use super::thread::{Driver, FILE_SHIFT, Phase, Source, token_of};
 use super::volumes::disk_id;
 use crate::core::api::{Encryption, VolumeDescription};
 use crate::fencing::api::SessionId;
-use crate::frontend::{Cause, Event, Flow, Frontend, Lookup};
+use crate::frontend::{CloseCause, Event, Flow, Frontend, Lookup};
 
 /// Identifies a frontend within a thread. `serial` distinguishes it from earlier frontends that had the same table
 /// `key`.
@@ -68,7 +68,7 @@ pub(super) fn file_token(key: usize, number: usize) -> Token {
 
 impl Entry {
     /// Records an epoll event. Returns whether the frontend must be added to the ready queue.
-    pub(super) fn note(&mut self, file: Option<usize>, event: &mio::event::Event) -> bool {
+    pub(super) fn record_event(&mut self, file: Option<usize>, event: &mio::event::Event) -> bool {
         match file {
             Some(number) => self.frontend.note(number, event),
             None => self.slot.arrival = None,
@@ -95,7 +95,7 @@ impl Driver {
         let mut entry = Box::new(Entry { frontend, slot });
         let slot = &mut entry.slot;
         let started = entry.frontend.start(&mut Context { driver: self, slot });
-        self.follow(entry, if started.is_ok() { Flow::Wait } else { Flow::Close });
+        self.apply_flow(entry, if started.is_ok() { Flow::Wait } else { Flow::Close });
         started
     }
 
@@ -119,29 +119,29 @@ impl Driver {
     }
 
     /// Delivers an event to the frontend `id`, if it still exists.
-    pub(super) fn tell(&mut self, id: FrontendId, event: Event) {
+    pub(super) fn notify(&mut self, id: FrontendId, event: Event) {
         if self.entry(id).is_some() {
-            self.tell_at(id.key, event);
+            self.notify_at(id.key, event);
         }
     }
 
     /// Delivers an event to the frontend whose most recent session is `session`.
-    pub(super) fn tell_session(&mut self, session: SessionId, event: Event) {
+    pub(super) fn notify_session(&mut self, session: SessionId, event: Event) {
         let has_it = |key: &&usize| matches!(&self.sources[**key], Some(Source::Frontend(it)) if it.slot.session == Some(session));
         if let Some(&key) = self.frontends.iter().find(has_it) {
-            self.tell_at(key, event);
+            self.notify_at(key, event);
         }
     }
 
     /// Delivers an event to every frontend.
-    pub(super) fn tell_all(&mut self, event: impl Fn() -> Event) {
+    pub(super) fn notify_all(&mut self, event: impl Fn() -> Event) {
         for key in self.frontends.clone() {
-            self.tell_at(key, event());
+            self.notify_at(key, event());
         }
     }
 
     /// Delivers an event to the frontend that currently has the table key `key`.
-    pub(super) fn tell_at(&mut self, key: usize, event: Event) {
+    pub(super) fn notify_at(&mut self, key: usize, event: Event) {
         let is_due = |source: &mut Source| match source {
             Source::Frontend(entry) => entry.slot.opening.is_none() || matches!(event, Event::Close(_)),
             Source::Node(_) => false,
@@ -153,11 +153,11 @@ impl Driver {
 
     /// Runs a frontend from the ready queue, which the caller has taken out of the table. For one that has just moved
     /// here, opens its volume.
-    pub(super) fn give_turn(&mut self, mut entry: Box<Entry>) {
+    pub(super) fn run_frontend(&mut self, mut entry: Box<Entry>) {
         entry.slot.is_queued = false;
         match entry.slot.opening {
             None => self.call(entry, Event::Turn),
-            Some(_) => self.follow(entry, Flow::Wait),
+            Some(_) => self.apply_flow(entry, Flow::Wait),
         }
     }
 
@@ -165,11 +165,11 @@ impl Driver {
         let is_last = matches!(event, Event::Close(_));
         let slot = &mut entry.slot;
         let flow = entry.frontend.handle(&mut Context { driver: self, slot }, event);
-        self.follow(entry, if is_last { Flow::Close } else { flow });
+        self.apply_flow(entry, if is_last { Flow::Close } else { flow });
     }
 
     /// Acts on the `flow` that a frontend returned, and puts the frontend back into the table unless it ends or moves.
-    fn follow(&mut self, mut entry: Box<Entry>, flow: Flow) {
+    fn apply_flow(&mut self, mut entry: Box<Entry>, flow: Flow) {
         let slot = &mut entry.slot;
         if flow == Flow::Close {
             return self.remove(slot);
@@ -203,16 +203,19 @@ impl Driver {
         let name = String::new();
         let lookup = Lookup::Name;
         let ticket = self.tickets.insert(MetaTicket { from, name, lookup });
-        if let Err(error) = self.ask(Job::Catalogue { ticket }) {
-            let answer = Err(error);
-            self.peers.own_mailbox().send(Command::Catalogue { ticket, answer });
+        if let Err(error) = self.enqueue_job(Job::Catalogue { ticket }) {
+            let response = Err(error);
+            self.peers.own_mailbox().send(Command::Catalogue {
+                ticket,
+                result: response,
+            });
         }
     }
 
     pub(super) fn describe(&mut self, from: FrontendId, name: &str, lookup: Lookup) {
         // Use a short timeout if a cached description exists, so that an open volume is served even with all metadata
         // servers down.
-        let deadline = match lookup == Lookup::NameOrOpen && self.peers.directory.known(name).is_some() {
+        let deadline = match lookup == Lookup::NameOrOpen && self.peers.directory.find_open(name).is_some() {
             true => DESCRIBE_AGAIN_DEADLINE,
             false => DESCRIBE_DEADLINE,
         };
@@ -239,25 +242,28 @@ impl Driver {
     }
 
     fn send_for_description(&mut self, ticket: usize, job: Job) {
-        if let Err(error) = self.ask(job) {
+        if let Err(error) = self.enqueue_job(job) {
             // Deliver the error through the mailbox, because the frontend may currently be out of the table.
-            let answer = Err(error.into());
-            self.peers.own_mailbox().send(Command::Described { ticket, answer });
+            let response = Err(error.into());
+            self.peers.own_mailbox().send(Command::Described {
+                ticket,
+                result: response,
+            });
         }
     }
 
     /// Handles the result of a volume lookup, or of the subsequent key unlock, and passes it to the frontend.
-    pub(super) fn described(&mut self, ticket: usize, answer: Result<VolumeDescription, OpenError>) {
+    pub(super) fn handle_description(&mut self, ticket: usize, response: Result<VolumeDescription, OpenError>) {
         let MetaTicket { from, name, lookup } = &self.tickets[ticket];
         let from = *from;
         let name = name.clone();
-        let answer = match answer {
+        let response = match response {
             Err(error @ OpenError::Unreachable(_)) if *lookup == Lookup::NameOrOpen => {
-                self.peers.directory.known(&name).ok_or(error)
+                self.peers.directory.find_open(&name).ok_or(error)
             }
-            answer => answer,
+            response => response,
         };
-        let answer = match answer {
+        let response = match response {
             // Check access before unlocking: only an authorized guest may trigger a key command or learn a KEK's name.
             Ok(volume) if !self.entry(from).is_some_and(|entry| entry.frontend.may_open(&volume)) => {
                 Err(OpenError::NotFound(name))
@@ -271,17 +277,17 @@ impl Driver {
                 volume.encryption = Encryption::Unlocked(key);
                 Ok(volume)
             }
-            answer => answer,
+            response => response,
         };
         self.tickets.remove(ticket);
-        self.tell(from, Event::Described(answer.map(Box::new)));
+        self.notify(from, Event::Described(response.map(Box::new)));
     }
 
     fn open(&mut self, mut entry: Box<Entry>, volume: Box<VolumeDescription>) {
         if self.phase != Phase::Running {
-            return self.call(entry, Event::Close(Cause::Shutdown));
+            return self.call(entry, Event::Close(CloseCause::Shutdown));
         }
-        if let Some(home) = self.peers.elsewhere(volume.id) {
+        if let Some(home) = self.peers.other_thread_of(volume.id) {
             return self.send_to(home, entry, volume);
         }
         let opened = self.enter(entry.slot.id.key, &volume).map(|()| volume);
@@ -299,8 +305,8 @@ impl Driver {
     pub(super) fn take_over(&mut self, mut entry: Box<Entry>) {
         entry.slot.id.key = self.insert();
         match self.watch_arrival(&mut entry.slot) {
-            Ok(()) => self.follow(entry, Flow::Wait),
-            Err(error) => self.call(entry, Event::Close(Cause::Io(error))),
+            Ok(()) => self.apply_flow(entry, Flow::Wait),
+            Err(error) => self.call(entry, Event::Close(CloseCause::Io(error))),
         }
     }
 
@@ -333,10 +339,10 @@ impl Driver {
     }
 
     /// Stops busy polling before the thread sleeps. Returns whether a request arrived in the meantime.
-    pub(super) fn rest_frontends(&mut self) -> bool {
+    pub(super) fn stop_polling(&mut self) -> bool {
         for key in &self.polled {
             if let Some(Source::Frontend(entry)) = &mut self.sources[*key] {
-                entry.frontend.rest();
+                entry.frontend.stop_polling();
             }
         }
         let has_news = self.poll_frontends();

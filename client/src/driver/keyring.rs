@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use cairn_proto::ids::DeviceId;
 use cairn_proto::keys::{Fingerprint, RevokedKeys};
-use cairn_trust::tls::{Expect, client_config};
-use cairn_trust::{Identity, OwnKey, Peer, RootProgress, RootStep};
+use cairn_trust::tls::{ServerIdentity, client_config};
+use cairn_trust::{Identity, LocalKey, Peer, RootProgress, RootStep};
 use cairn_wire::limits::RECORDS_PER_KEY;
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
-use cairn_wire::tls::{Tls, Wire};
+use cairn_wire::tls::{Encryption, Tls};
 
 use super::thread::Driver;
 use crate::core::api::Event;
@@ -19,7 +19,7 @@ use crate::core::limits::OWN_KEYS_MAX;
 pub(super) struct Keyring {
     pub(super) identity: Identity,
     /// The client's own keys, newest first. The core may use an older one during a rotation.
-    own: VecDeque<Arc<OwnKey>>,
+    own: VecDeque<Arc<LocalKey>>,
     revoked: Arc<RevokedKeys>,
     /// The step of a root key rotation that the core has begun. `finished` is the last step that it has completed.
     begun: RootStep,
@@ -50,10 +50,14 @@ impl Keyring {
 
     /// Creates a TLS client session that accepts a device with one of `keys`. The client authenticates with `own_key`,
     /// or else with its newest key.
-    pub(super) fn call(&self, own_key: Fingerprint, keys: &[Fingerprint]) -> Wire {
+    pub(super) fn client_session(&self, own_key: Fingerprint, keys: &[Fingerprint]) -> Encryption {
         let own = self.own.iter().find(|key| key.fingerprint == own_key);
-        let config = client_config(&self.identity, own.unwrap_or(&self.own[0]), Expect::Keys(keys.to_vec()));
-        Wire::Tls(Box::new(Tls::client(config).renewing_keys_after(RECORDS_PER_KEY)))
+        let config = client_config(
+            &self.identity,
+            own.unwrap_or(&self.own[0]),
+            ServerIdentity::Keys(keys.to_vec()),
+        );
+        Encryption::Tls(Box::new(Tls::client(config).renewing_keys_after(RECORDS_PER_KEY)))
     }
 
     pub(super) fn newest(&self) -> Fingerprint {

@@ -14,10 +14,10 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
 pub use self::changes::Changes;
-use self::handle::{Handle, Program, Usage};
+use self::handle::{GuestIdentity, Handle, UsageGuard};
 use super::limits::{GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES};
 use super::mailbox::{Command, Waiter};
-use super::{Died, Ended, OpenError, Running, Settings, StartError};
+use super::{DriverHandle, OpenError, Settings, ShutdownSummary, StartError, ThreadDied};
 use crate::core::api::VolumeDescription;
 use crate::frontend::{Event, disk_id};
 use crate::keys::Keks;
@@ -27,18 +27,18 @@ use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, Volu
 /// volume.
 #[derive(Clone, Debug)]
 pub struct Client {
-    running: Arc<Running>,
-    program: Program,
+    running: Arc<DriverHandle>,
+    program: GuestIdentity,
 }
 
 impl Client {
-    /// Starts a client for the credential's cluster. The credential needs the role `hypervisor`. `words` describes this
+    /// Starts a client for the credential's cluster. The credential needs the role `hypervisor`. `description` describes this
     /// client to operators who look up a volume's holder. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// The metadata servers refuse the credential, or the thread can't be spawned.
-    pub async fn start(credential: &Credential, words: &str) -> Result<Client, StartError> {
-        Client::start_with_keys(credential, words, Keks::default()).await
+    pub async fn start(credential: &Credential, description: &str) -> Result<Client, StartError> {
+        Client::start_with_keys(credential, description, Keks::default()).await
     }
 
     /// Like [`start`](Self::start), but the client can also open volumes encrypted under the key-encryption keys
@@ -46,9 +46,9 @@ impl Client {
     ///
     /// # Errors
     /// As for [`start`](Self::start).
-    pub async fn start_with_keys(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
+    pub async fn start_with_keys(credential: &Credential, description: &str, keys: Keks) -> Result<Client, StartError> {
         let name = GuestName(*cairn_trust::random());
-        Client::start_program(credential, words, keys, Program::Drawn(name)).await
+        Client::start_program(credential, description, keys, GuestIdentity::Random(name)).await
     }
 
     /// Like [`start_with_keys`](Self::start_with_keys), for a program that keeps its guest identity `name` across
@@ -59,8 +59,14 @@ impl Client {
     /// # Errors
     /// As for [`start`](Self::start).
     pub async fn start_as(credential: &Credential, name: &str, keys: Keks) -> Result<Client, StartError> {
-        let words: String = name.chars().take(GUEST_ID_SHOWN_MAX).collect();
-        Client::start_program(credential, &words, keys, Program::Named(GuestName::of_id(name))).await
+        let description: String = name.chars().take(GUEST_ID_SHOWN_MAX).collect();
+        Client::start_program(
+            credential,
+            &description,
+            keys,
+            GuestIdentity::Named(GuestName::of_id(name)),
+        )
+        .await
     }
 
     /// Like [`start_with_keys`](Self::start_with_keys), for a command that must never take a volume from a guest.
@@ -68,8 +74,8 @@ impl Client {
     ///
     /// # Errors
     /// As for [`start`](Self::start).
-    pub async fn start_command(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
-        Client::start_program(credential, words, keys, Program::Command).await
+    pub async fn start_command(credential: &Credential, description: &str, keys: Keks) -> Result<Client, StartError> {
+        Client::start_program(credential, description, keys, GuestIdentity::Command).await
     }
 
     /// Like [`start_command`](Self::start_command), for a background job in a server. Its snapshot reads have lower
@@ -77,33 +83,33 @@ impl Client {
     ///
     /// # Errors
     /// As for [`start`](Self::start).
-    pub async fn start_in_background(meta: MetaClient, words: &str, keys: Keks) -> Result<Client, StartError> {
+    pub async fn start_in_background(meta: MetaClient, description: &str, keys: Keks) -> Result<Client, StartError> {
         let settings = Settings {
             is_command: true,
             is_background: true,
             keys,
             ..Settings::default()
         };
-        let running = Arc::new(Running::start(meta, words, settings, Vec::new()).await?);
+        let running = Arc::new(DriverHandle::start(meta, description, settings, Vec::new()).await?);
         Ok(Client {
             running,
-            program: Program::Command,
+            program: GuestIdentity::Command,
         })
     }
 
     async fn start_program(
         credential: &Credential,
-        words: &str,
+        description: &str,
         keys: Keks,
-        program: Program,
+        program: GuestIdentity,
     ) -> Result<Client, StartError> {
         let settings = Settings {
-            is_command: matches!(program, Program::Command),
+            is_command: matches!(program, GuestIdentity::Command),
             keys,
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()
         };
-        let running = Running::start(MetaClient::of(credential), words, settings, Vec::new()).await?;
+        let running = DriverHandle::start(MetaClient::of(credential), description, settings, Vec::new()).await?;
         let running = Arc::new(running);
         Ok(Client { running, program })
     }
@@ -126,10 +132,10 @@ impl Client {
     }
 
     async fn open_as(&self, name: &str, is_read_only: bool) -> Result<Volume, OpenError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let handle = Handle::new(name, self.program, is_read_only, reply);
         self.running.send(Command::Add(Box::new(handle)));
-        let (usage, description) = answer.await.map_err(|_| OpenError::Shutdown)??;
+        let (usage, description) = receiver.await.map_err(|_| OpenError::Shutdown)??;
         Ok(Volume {
             client: self.clone(),
             usage,
@@ -154,18 +160,18 @@ impl Client {
     ///
     /// # Errors
     /// The client's thread had already died.
-    pub async fn shut_down(self) -> Result<Ended, Died> {
+    pub async fn shut_down(self) -> Result<ShutdownSummary, ThreadDied> {
         self.running.stop();
         self.running.ended().await
     }
 }
 
 #[cfg(test)]
-impl From<Running> for Client {
-    fn from(running: Running) -> Client {
+impl From<DriverHandle> for Client {
+    fn from(running: DriverHandle) -> Client {
         Client {
             running: Arc::new(running),
-            program: Program::Command,
+            program: GuestIdentity::Command,
         }
     }
 }
@@ -176,7 +182,7 @@ impl From<Running> for Client {
 #[derive(Debug)]
 pub struct Volume {
     client: Client,
-    usage: Usage,
+    usage: UsageGuard,
     description: VolumeDescription,
     is_read_only: bool,
     operations: Arc<Semaphore>,
@@ -291,10 +297,10 @@ impl Volume {
             let count = payload.div_ceil(LIBRARY_PERMIT_BYTES) as u32;
             self.bytes.clone().acquire_many_owned(count).await.map_err(shutdown)?
         }];
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let waiter = Waiter { reply, permits };
-        self.usage.address.tell(Event::Request(op, waiter));
-        answer.await.unwrap_or(Err(VolumeError::Shutdown))
+        self.usage.address.notify(Event::Request(op, waiter));
+        receiver.await.unwrap_or(Err(VolumeError::Shutdown))
     }
 }
 

@@ -114,7 +114,7 @@ const _: () = assert!(LIBRARY_BYTES_MAX >= OP_BYTES_MAX as usize);
 const _: () = assert!(DESCRIBE_AGAIN_DEADLINE.as_millis() < DESCRIBE_DEADLINE.as_millis());
 
 /// Timeout for sending the response to a task of the metadata leader. The leader resends unanswered tasks.
-pub const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+pub const TASK_RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of batches of the metadata leader's tasks queued for a driver thread.
 pub const TASK_BATCHES_MAX: usize = 64;
 

@@ -12,9 +12,9 @@ use cairn_proto::time::Time;
 
 use super::mailbox::Command;
 use super::meta::Job;
-use super::metrics::Kind;
+use super::metrics::OpKind;
 use super::thread::Driver;
-use crate::core::Trips;
+use crate::core::LatencyStats;
 use crate::core::api::VolumeHandle;
 
 /// Load statistics of a driver thread, accumulated since its last load report.
@@ -40,9 +40,9 @@ impl Load {
     }
 
     #[inline]
-    pub(super) fn ended(&mut self, volume: VolumeHandle, kind: Kind, bytes: u64, took: Duration) {
-        if matches!(kind, Kind::Read | Kind::Write) {
-            self.volumes.entry(volume).or_default()[usize::from(kind == Kind::Write)].record(micros(took), bytes);
+    pub(super) fn record(&mut self, volume: VolumeHandle, kind: OpKind, bytes: u64, took: Duration) {
+        if matches!(kind, OpKind::Read | OpKind::Write) {
+            self.volumes.entry(volume).or_default()[usize::from(kind == OpKind::Write)].record(micros(took), bytes);
         }
     }
 }
@@ -60,7 +60,7 @@ impl Driver {
         let cpu = Some(load.run_queue.take(span));
         let busy_percent = percent(micros(std::mem::take(&mut load.busy)).into(), micros(span).into());
         let samples = Vec::from_iter(load.volumes.drain().filter_map(|(handle, latencies)| {
-            let (id, trips) = self.core.take_trips(handle)?;
+            let (id, trips) = self.core.take_latency_stats(handle)?;
             let limited = Duration::from_micros(trips.limited_us.iter().sum());
             self.metrics.by_volume.limited(handle, limited);
             let [read, write] = latencies.each_ref().map(Latencies::sample);
@@ -77,12 +77,12 @@ impl Driver {
             })
         }));
         if !samples.is_empty() {
-            drop(self.ask(Job::Load(samples)));
+            drop(self.enqueue_job(Job::Load(samples)));
         }
     }
 }
 
-fn stages(trips: &Trips, kind: usize, operations: u64) -> admin::Stages {
+fn stages(trips: &LatencyStats, kind: usize, operations: u64) -> admin::Stages {
     let awaited = trips.awaited[kind];
     let [network_us, queue_us, device_us, flush_us] = awaited.stages_us.map(|sum| mean(sum, awaited.count).into());
     admin::Stages {
@@ -97,12 +97,12 @@ fn stages(trips: &Trips, kind: usize, operations: u64) -> admin::Stages {
 
 /// Selects the per-device samples to report: the devices that the volume waited for most, and then those with the
 /// highest network latency.
-fn paths(trips: &Trips) -> Vec<PathSample> {
+fn paths(trips: &LatencyStats) -> Vec<PathSample> {
     let awaited_us = trips.paths.values().map(|path| path.awaited_us).sum();
     let mut paths = Vec::from_iter(trips.paths.iter().map(|(device, path)| PathSample {
         device: Some((*device).into()),
-        network_us: mean(path.network_us, path.answers),
-        node_us: mean(path.node_us, path.answers),
+        network_us: mean(path.network_us, path.responses),
+        node_us: mean(path.node_us, path.responses),
         waited_percent: percent(path.awaited_us, awaited_us),
     }));
     if paths.len() > LOAD_PATHS_MAX {
@@ -117,13 +117,13 @@ fn paths(trips: &Trips) -> Vec<PathSample> {
 /// while the leader is unreachable.
 pub(super) async fn report(client: MetaClient, samples: &[VolumeSample]) -> Command {
     let client = client.with_deadline(LOAD_INTERVAL_MIN);
-    let mut command = Command::Answered;
+    let mut command = Command::TaskResponseSent;
     for page in samples.chunks(LOAD_SAMPLES_MAX) {
         match client
             .report_volume_load(ReportVolumeLoadRequest { volumes: page.to_vec() })
             .await
         {
-            Ok(answer) => command = Command::LoadInterval(answer.interval()),
+            Ok(response) => command = Command::LoadInterval(response.interval()),
             Err(error) => {
                 tracing::debug!(%error, "can't report the load of volumes");
                 break;

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::frontends::{Entry, FrontendId};
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
-use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription, VolumeHandle};
+use crate::core::api::{Advice, ConnId, MetaError, MetaResponse, VolumeDescription, VolumeHandle};
 use crate::frontend::{Event, Frontend, Tag};
 use crate::volume::api::{VolumeError, VolumeReply};
 
@@ -36,11 +36,11 @@ impl Address {
     /// Sends `message` to the frontend as an [`Event::Message`]. The queue is unbounded, so the sender must limit the
     /// number of pending messages.
     pub fn send(&self, message: impl Any + Send) {
-        self.tell(Event::Message(Box::new(message)));
+        self.notify(Event::Message(Box::new(message)));
     }
 
-    pub(super) fn tell(&self, event: Event) {
-        self.mailbox.send(Command::Tell(self.id, event));
+    pub(super) fn notify(&self, event: Event) {
+        self.mailbox.send(Command::Notify(self.id, event));
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Waiter {
 
 impl Waiter {
     /// Releases the permits and delivers `result` to the waiting caller.
-    pub fn tell(self, result: Result<VolumeReply, VolumeError>) {
+    pub fn complete(self, result: Result<VolumeReply, VolumeError>) {
         drop(self.permits);
         let _ = self.reply.send(result);
     }
@@ -74,7 +74,7 @@ impl Waiter {
 
 /// The outcome of an attempt to repair a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RepairEnded {
+pub(crate) struct RepairOutcome {
     /// Generation of the attachment granted for the repair; `None` if none was granted.
     pub(crate) granted: Option<Generation>,
 }
@@ -84,33 +84,33 @@ pub(super) enum Command {
     /// The result of [`Job::Describe`](super::meta::Job::Describe).
     Described {
         ticket: usize,
-        answer: Result<VolumeDescription, OpenError>,
+        result: Result<VolumeDescription, OpenError>,
     },
     /// The result of [`Job::Catalogue`](super::meta::Job::Catalogue).
     Catalogue {
         ticket: usize,
-        answer: Result<Vec<(String, VolumeId)>, MetaError>,
+        result: Result<Vec<(String, VolumeId)>, MetaError>,
     },
     /// The result of [`Job::Core`](super::meta::Job::Core).
-    Meta(MetaAnswer),
+    Meta(MetaResponse),
     /// The result of `Job::Core`, with the volume's encryption key, which the core must receive first.
-    MetaWithKey(MetaAnswer, VolumeHandle, VolumeKey),
+    MetaWithKey(MetaResponse, VolumeHandle, VolumeKey),
     /// The result of [`Job::Claim`](super::meta::Job::Claim).
-    Ruled(VolumeId, Result<Ruling, MetaError>),
+    Ruling(VolumeId, Result<Ruling, MetaError>),
     /// The result of [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
     /// The result of [`Job::Bases`](super::meta::Job::Bases).
     Bases((FrontendId, Tag), Result<Bases, MetaError>),
-    /// A [`Job::Reading`](super::meta::Job::Reading) has finished.
-    ReadingReported,
+    /// A [`Job::OpenSnapshots`](super::meta::Job::OpenSnapshots) has finished.
+    OpenSnapshotsReported,
     /// The result of [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
     /// The result of [`Job::Digest`](super::meta::Job::Digest).
     Digest(u64),
     /// A batch of tasks from the metadata leader. The next batch is delivered after the sender is dropped.
     Tasks(Vec<Task>, oneshot::Sender<()>),
-    /// A [`Job::Answer`](super::meta::Job::Answer) has finished.
-    Answered,
+    /// A [`Job::TaskResponse`](super::meta::Job::TaskResponse) has finished.
+    TaskResponseSent,
     /// The interval at which the metadata leader wants load reports.
     LoadInterval(std::time::Duration),
     /// The verified card of the cluster's current incarnation.
@@ -118,14 +118,14 @@ pub(super) enum Command {
     /// Repair a volume, and send the outcome to `reply` when the repair has ended.
     Repair {
         description: VolumeDescription,
-        reply: oneshot::Sender<RepairEnded>,
+        reply: oneshot::Sender<RepairOutcome>,
     },
     /// Start a new frontend on this thread.
     Add(Box<dyn Frontend>),
     /// Adopt a frontend that has moved here to open one of this thread's volumes.
     Moved(Box<Entry>),
     /// Deliver an event to a frontend.
-    Tell(FrontendId, Event),
+    Notify(FrontendId, Event),
     /// A guest of one of this thread's volumes has ended permanently.
     GuestEnded(VolumeId, GuestName),
     /// Shut down gracefully.

@@ -23,7 +23,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
 use cairn_proto::quorum::Quorums;
-use cairn_proto::tasks::TaskAnswer;
+use cairn_proto::tasks::TaskResponse;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -35,11 +35,11 @@ use super::limits::{
 use super::mailbox::{Command, Mailbox};
 use super::snapshots::BasesRequest;
 use super::unlock::Unlocker;
-use super::volumes::Wanted;
+use super::volumes::CancelToken;
 use crate::core::api::{
-    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, DiskKind, Grant,
-    GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaCall, MetaError, MetaReply,
-    MetaRequest, VolumeDescription, WaitReport,
+    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, DiskKind, Grant, GroupConfig,
+    GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaCall, MetaError, MetaReply, MetaRequest, MetaResponse,
+    SizedDescriptor, VolumeDescription, WaitReport,
 };
 use crate::keys::{Keks, get_volume};
 use crate::volume::crypt::{Draft, Encryption};
@@ -118,17 +118,17 @@ pub(super) enum Job {
     Unlock { ticket: usize, volume: VolumeDescription },
     /// Execute a request of the client core. Includes the proposed key (draft) if the volume is encrypted and this
     /// client has no committed key for it yet.
-    Core(MetaRequest, Option<Arc<Draft>>, Wanted),
+    Core(MetaRequest, Option<Arc<Draft>>, CancelToken),
     /// List the snapshots and bookmarks relative to which a disk can report changed blocks.
     Bases(BasesRequest),
     /// Report the snapshots that this client has open.
-    Reading(Vec<(VolumeId, Layer)>),
+    OpenSnapshots(Vec<(VolumeId, Layer)>),
     /// Submit a guest's claim to this volume for a decision.
     Claim(VolumeId, Claim),
     /// Resolve the host names among a device's addresses. Not a metadata request, but can be just as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
     /// Adopt the cluster incarnation that a device has presented, and use its metadata servers from now on.
-    Follow(IncarnationCard),
+    AdoptIncarnation(IncarnationCard),
     /// Report the status of attached volumes.
     Report(Vec<AttachmentReport>),
     /// Report the checksum that stands for all healthy volumes.
@@ -138,7 +138,7 @@ pub(super) enum Job {
     /// Report the load of volumes.
     Load(Vec<internal::VolumeSample>),
     /// Respond to a task of the metadata leader.
-    Answer(TaskAnswer),
+    TaskResponse(TaskResponse),
 }
 
 /// Number of independent request queues (lanes), which keep slow jobs from blocking others. While the metadata servers
@@ -152,8 +152,8 @@ impl Job {
         match self {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             // Guests may be waiting for this response, so keep it out of lanes with long timeouts.
-            Job::Answer(_) => 4,
-            Job::Follow(_) | Job::Reading(_) | Job::Load(_) | Job::Resolve { .. } => 0,
+            Job::TaskResponse(_) => 4,
+            Job::AdoptIncarnation(_) | Job::OpenSnapshots(_) | Job::Load(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::DescribeSnapshot { .. } | Job::Bases(_) => 1,
             Job::Catalogue { .. }
             | Job::Core(..)
@@ -167,18 +167,18 @@ impl Job {
 }
 
 /// The sending ends of the job queues, one per lane, held by the driver thread.
-pub(super) struct Asked([mpsc::Sender<Job>; LANES]);
+pub(super) struct JobSenders([mpsc::Sender<Job>; LANES]);
 
 /// The receiving ends of the job queues, one per lane.
-pub(super) type Jobs = [mpsc::Receiver<Job>; LANES];
+pub(super) type JobReceivers = [mpsc::Receiver<Job>; LANES];
 
 /// Creates the bounded job queues, one per lane.
-pub(super) fn lanes() -> (Asked, Jobs) {
+pub(super) fn lanes() -> (JobSenders, JobReceivers) {
     let [a, b, c, d, e] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
-    (Asked([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
+    (JobSenders([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
 }
 
-impl Asked {
+impl JobSenders {
     /// Enqueues `job` in its lane. Fails if the queue is full or the client is shutting down.
     pub(super) fn put(&self, job: Job) -> Result<(), MetaError> {
         self.0[job.lane()].try_send(job).map_err(|error| {
@@ -196,7 +196,7 @@ pub(super) struct Identity {
     pub(super) cluster: ClusterId,
     pub(super) client: ClientId,
     /// Human-readable description of this client, shown to operators.
-    pub(super) words: String,
+    pub(super) description: String,
     /// For a repair worker, the id of the node that it runs on; otherwise 0.
     pub(super) node_id: u64,
     /// Whether the client is an administrative command rather than a server of guests.
@@ -225,15 +225,21 @@ pub(super) fn permits() -> Permits {
 }
 
 /// Spawns the tokio tasks that execute a driver thread's jobs until that thread exits.
-pub(super) fn answer_jobs(meta: &MetaClient, identity: Identity, jobs: Jobs, permits: Permits, mailbox: &Arc<Mailbox>) {
+pub(super) fn spawn_job_runners(
+    meta: &MetaClient,
+    identity: Identity,
+    jobs: JobReceivers,
+    permits: Permits,
+    mailbox: &Arc<Mailbox>,
+) {
     let identity = Arc::new(identity);
     for (lane, permits) in jobs.into_iter().zip(permits) {
-        let answering = answer_lane(meta.clone(), identity.clone(), lane, permits, mailbox.clone());
+        let answering = run_lane(meta.clone(), identity.clone(), lane, permits, mailbox.clone());
         tokio::spawn(answering);
     }
 }
 
-async fn answer_lane(
+async fn run_lane(
     client: MetaClient,
     identity: Arc<Identity>,
     mut jobs: mpsc::Receiver<Job>,
@@ -248,7 +254,7 @@ async fn answer_lane(
         let identity = identity.clone();
         let mailbox = mailbox.clone();
         tokio::spawn(async move {
-            let command = answer(client.clone(), &identity, job).await;
+            let command = run_job(client.clone(), &identity, job).await;
             if let Some(card) = client
                 .incarnation()
                 .filter(|_| !matches!(command, Command::Resolved { .. }))
@@ -261,80 +267,95 @@ async fn answer_lane(
     }
 }
 
-async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
+async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
     let unlocker = identity.unlocker(&client);
     match job {
         Job::Unlock { ticket, volume } => Command::Described {
             ticket,
-            answer: snapshots::unlock(&unlocker, volume).await,
+            result: snapshots::unlock(&unlocker, volume).await,
         },
         Job::Describe { ticket, name, deadline } => {
-            let answer = describe(&client.with_deadline(deadline), &name, identity.is_command).await;
-            Command::Described { ticket, answer }
+            let response = describe(&client.with_deadline(deadline), &name, identity.is_command).await;
+            Command::Described {
+                ticket,
+                result: response,
+            }
         }
         Job::DescribeId { ticket, id, only_live } => {
-            let answer = get_volume(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
-            let answer = answer.map_err(failed).and_then(|volume| match volume.trashed_unix_ms {
-                Some(_) if only_live => Err(MetaError::NotFound(volume.name)),
-                _ => description_for_guest(volume),
-            });
-            let answer = answer.map_err(|error| match error {
+            let response = get_volume(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
+            let response = response
+                .map_err(failed)
+                .and_then(|volume| match volume.trashed_unix_ms {
+                    Some(_) if only_live => Err(MetaError::NotFound(volume.name)),
+                    _ => description_for_guest(volume),
+                });
+            let response = response.map_err(|error| match error {
                 MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
                 other => other.into(),
             });
-            Command::Described { ticket, answer }
+            Command::Described {
+                ticket,
+                result: response,
+            }
         }
         Job::DescribeSnapshot { ticket, name, disk } => {
             let client = client.with_deadline(DESCRIBE_DEADLINE);
-            let answer = snapshots::describe(&client, &name, snapshots::select_id(disk)).await;
-            Command::Described { ticket, answer }
+            let response = snapshots::describe(&client, &name, snapshots::select_id(disk)).await;
+            Command::Described {
+                ticket,
+                result: response,
+            }
         }
         Job::Catalogue { ticket } => Command::Catalogue {
             ticket,
-            answer: catalogue(&client).await,
+            result: catalogue(&client).await,
         },
-        Job::Core(asked, draft, wanted) => {
-            let result = ask(&client, identity, &asked, draft.is_some(), &wanted).await;
+        Job::Core(core_request, draft, wanted) => {
+            let result = execute_call(&client, identity, &core_request, draft.is_some(), &wanted).await;
             let key = match (draft, &result) {
-                (Some(draft), Ok(reply)) => unlocker.key_for(asked.id, draft, reply).await,
+                (Some(draft), Ok(reply)) => unlocker.key_for(core_request.id, draft, reply).await,
                 _ => Ok(None),
             };
             let (result, key) = match (result, key) {
-                (Ok(reply), Ok(Some(key))) => match recovery::describe_key(&client, identity, asked.id, reply).await {
-                    Ok(reply) => (Ok(reply), Ok(Some(key))),
-                    // Keep the draft instead of using the key: a metadata recovery may lose a key that no device has.
-                    Err(error) => (Err(error), Ok(None)),
-                },
+                (Ok(reply), Ok(Some(key))) => {
+                    match recovery::describe_key(&client, identity, core_request.id, reply).await {
+                        Ok(reply) => (Ok(reply), Ok(Some(key))),
+                        // Keep the draft instead of using the key: a metadata recovery may lose a key that no device has.
+                        Err(error) => (Err(error), Ok(None)),
+                    }
+                }
                 other => other,
             };
-            let request = asked.request;
-            let answer = |result| MetaAnswer { request, result };
+            let request = core_request.request;
+            let response = |result| MetaResponse { request, result };
             match key {
-                Ok(None) => Command::Meta(answer(result)),
-                Ok(Some(key)) => Command::MetaWithKey(answer(result), asked.volume, key),
-                Err(error) => Command::Meta(answer(Err(error))),
+                Ok(None) => Command::Meta(response(result)),
+                Ok(Some(key)) => Command::MetaWithKey(response(result), core_request.volume, key),
+                Err(error) => Command::Meta(response(Err(error))),
             }
         }
-        Job::Bases(BasesRequest { disk, asker, timeout }) => {
-            Command::Bases(asker, snapshots::bases(&client.with_deadline(timeout), disk).await)
-        }
-        Job::Reading(open) => {
+        Job::Bases(BasesRequest {
+            disk,
+            requester,
+            timeout,
+        }) => Command::Bases(requester, snapshots::bases(&client.with_deadline(timeout), disk).await),
+        Job::OpenSnapshots(open) => {
             snapshots::report(client, identity, &open).await;
-            Command::ReadingReported
+            Command::OpenSnapshotsReported
         }
-        Job::Follow(card) => {
-            client.hear_of(card.clone());
+        Job::AdoptIncarnation(card) => {
+            client.observe_incarnation(card.clone());
             Command::Incarnation(card)
         }
         Job::Report(reports) => {
-            let answer = report(&client, identity, &reports, None).await;
-            Command::Advice(answer.advice.iter().map(advice).collect())
+            let response = report(&client, identity, &reports, None).await;
+            Command::Advice(response.advice.iter().map(advice).collect())
         }
         Job::Digest(sum) => Command::Digest(report(&client, identity, &[], Some(sum)).await.digest),
         Job::Waits(waits) => waits::report(&client, &waits).await,
         Job::Load(samples) => super::load::report(client, &samples).await,
-        Job::Answer(answer) => tasks::answer(client, answer).await,
-        Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
+        Job::TaskResponse(response) => tasks::respond(client, response).await,
+        Job::Claim(id, core_request) => Command::Ruling(id, claim(client, identity, id, core_request).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
             addresses: resolve(&addresses).await,
@@ -343,15 +364,18 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
 }
 
 async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim: Claim) -> Result<Ruling, MetaError> {
-    let words = &mut claim.guest.words;
-    *words = format!("{words} at {}", identity.words);
-    while words.len() > GUEST_MESSAGE_BYTES_MAX {
-        words.pop();
+    let description = &mut claim.guest.description;
+    *description = format!("{description} at {}", identity.description);
+    while description.len() > GUEST_MESSAGE_BYTES_MAX {
+        description.pop();
     }
     let by = Some(admin::volume_selector::By::Id(id.0));
     let request = internal::ClaimVolumeRequest::of(Some(admin::VolumeSelector { by }), claim);
     let response = client.with_deadline(CLAIM_DEADLINE).claim_volume(request).await;
-    response.map_err(failed)?.known().ok_or_else(|| nonsense("verdict"))
+    response
+        .map_err(failed)?
+        .to_ruling()
+        .ok_or_else(|| malformed("verdict"))
 }
 
 /// Sends volume status reports to the metadata servers. On failure, returns an empty response; the next report follows
@@ -366,7 +390,7 @@ async fn report(
         .iter()
         .map(|report| wire_report(identity.node_id, report))
         .collect();
-    let answer = client
+    let response = client
         .report_attachments(internal::ReportAttachmentsRequest {
             reports,
             waits: Vec::new(),
@@ -376,12 +400,12 @@ async fn report(
             }),
         })
         .await;
-    recovery::note_cluster(identity, answer.as_ref().err());
-    match answer {
-        Ok(answer) => {
+    recovery::note_cluster(identity, response.as_ref().err());
+    match response {
+        Ok(response) => {
             // Track the current servers, because those known at startup may all be replaced over time.
-            client.set_endpoints(answer.members.clone());
-            answer
+            client.set_endpoints(response.members.clone());
+            response
         }
         Err(error) => {
             tracing::debug!(%error, "can't tell the metadata servers how volumes are");
@@ -393,9 +417,9 @@ async fn report(
 fn advice(advice: &internal::AttachmentAdvice) -> Advice {
     Advice {
         id: VolumeId(advice.volume_id),
-        give_way: advice.give_way,
+        should_release: advice.give_way,
         generation: Generation::new(advice.generation).unwrap_or_default(),
-        look: !advice.look.is_empty(),
+        should_refresh: !advice.look.is_empty(),
         recovering: advice.recovering,
         revision: Revision(advice.revision),
     }
@@ -505,26 +529,26 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
     }
 }
 
-async fn ask(
+async fn execute_call(
     client: &MetaClient,
     identity: &Identity,
     request: &MetaRequest,
     has_draft: bool,
-    wanted: &Wanted,
+    wanted: &CancelToken,
 ) -> Result<MetaReply, MetaError> {
     let by = Some(admin::volume_selector::By::Id(request.id.0));
     let volume = Some(admin::VolumeSelector { by });
-    match &request.question {
+    match &request.call {
         MetaCall::Attach
         | MetaCall::AttachFor(_)
         | MetaCall::AttachFree
         | MetaCall::Renew
-        | MetaCall::AttachForRepair => attach(client, identity, volume, &request.question, has_draft, wanted).await,
+        | MetaCall::AttachForRepair => attach(client, identity, volume, &request.call, has_draft, wanted).await,
         MetaCall::Detach {
             generation,
             replicas_equal,
             revision,
-            told,
+            table_revision,
             next_write,
         } => {
             let generation = generation.get();
@@ -535,7 +559,7 @@ async fn ask(
                     generation,
                     replicas_equal,
                     revision: revision.0,
-                    told_revision: told.map(|told| told.0),
+                    told_revision: table_revision.map(|table_revision| table_revision.0),
                     next_write: next_write.map(|seq| seq.get()),
                 })
                 .await
@@ -547,7 +571,7 @@ async fn ask(
             refresh(client, identity, request.id).await
         }
         MetaCall::Refresh => refresh(client, identity, request.id).await,
-        MetaCall::Holding(holding) => recovery::report_holding(client, identity, holding).await,
+        MetaCall::ReportHolder(holding) => recovery::report_holding(client, identity, holding).await,
         MetaCall::Sources { snapshot, with_keys } => {
             snapshots::sources(&identity.unlocker(client), (request.id, *snapshot), *with_keys).await
         }
@@ -575,7 +599,7 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
         .await
         .map_err(failed)?;
     let volume = response.volume.unwrap_or_default();
-    recovery::follow(client, &response.incarnation);
+    recovery::adopt_incarnation(client, &response.incarnation);
     Ok(MetaReply::Refreshed {
         lineage: tasks::lineage(&volume, response.views)?.into(),
         descriptor: (!response.descriptor.is_empty())
@@ -585,7 +609,7 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
             .then(|| capability(&response.capability))
             .transpose()?,
         size: ByteSize(volume.size_bytes),
-        generation: Generation::new(volume.generation).ok_or_else(|| nonsense("generation"))?,
+        generation: Generation::new(volume.generation).ok_or_else(|| malformed("generation"))?,
         groups: group_configs(response.groups)?,
         devices: devices(&response.devices)?,
     })
@@ -600,20 +624,20 @@ async fn attach(
     client: &MetaClient,
     identity: &Identity,
     volume: Option<admin::VolumeSelector>,
-    question: &MetaCall,
+    call: &MetaCall,
     has_draft: bool,
-    wanted: &Wanted,
+    wanted: &CancelToken,
 ) -> Result<MetaReply, MetaError> {
-    let repair_worker = *question == MetaCall::AttachForRepair;
+    let repair_worker = *call == MetaCall::AttachForRepair;
     for _ in 0..ATTACH_TRIES {
         let seen = client.get_volume(volume.clone().into()).await;
         let seen = seen.map_err(failed)?;
-        let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
+        let generation = Generation::new(seen.generation).ok_or_else(|| malformed("generation"))?;
         // Check only after reading the generation: a grant to any later request then makes `after` stale.
-        if wanted.is_withdrawn() {
+        if wanted.is_cancelled() {
             return Err(MetaError::Unreachable("the question was withdrawn".to_string()));
         }
-        if !question.may_attach(identity.client, guest_of(&seen)) {
+        if !call.may_attach(identity.client, guest_of(&seen)) {
             return Err(MetaError::Superseded(generation));
         }
         if !has_draft && !repair_worker {
@@ -622,17 +646,17 @@ async fn attach(
         let request = internal::AttachRequest {
             volume: volume.clone(),
             client_id: identity.client.0.to_vec(),
-            address: identity.words.clone(),
+            address: identity.description.clone(),
             force: !repair_worker,
             repair_worker,
             after: Some(seen.generation),
-            guest_turn: question.turn().map(|turn| turn.0),
+            guest_turn: call.turn().map(|turn| turn.0),
             process: super::own_process(),
             command: identity.is_command,
         };
         match client.attach(request).await {
             Ok(response) => {
-                recovery::follow(client, &response.incarnation);
+                recovery::adopt_incarnation(client, &response.incarnation);
                 return attached(identity, response);
             }
             // Another client attached first, or an earlier request of this client was granted after all.
@@ -667,7 +691,7 @@ fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Op
     }
     Ok(Some(HeldVolume {
         head: Layer(layer),
-        generation: Generation::new(holder.generation).ok_or_else(|| nonsense("generation"))?,
+        generation: Generation::new(holder.generation).ok_or_else(|| malformed("generation"))?,
         capability: capability(&response.read_capability)?,
         groups: group_configs(response.groups)?,
         devices: devices(&response.devices)?,
@@ -701,15 +725,15 @@ async fn configure(
             _ => failed(error),
         })?;
     if response.outcomes.len() != changes.len() {
-        return Err(nonsense("list of outcomes"));
+        return Err(malformed("list of outcomes"));
     }
     let outcome = |outcome: internal::GroupOutcome| {
-        let config = group_config(&outcome.config.ok_or_else(|| nonsense("configuration"))?)?;
+        let config = group_config(&outcome.config.ok_or_else(|| malformed("configuration"))?)?;
         Ok(match outcome.code.is_empty() {
             true => ChangeOutcome::Committed(config),
             false => ChangeOutcome::Refused {
                 config,
-                words: outcome.message,
+                reason: outcome.message,
             },
         })
     };
@@ -721,11 +745,11 @@ fn attached(identity: &Identity, response: internal::AttachResponse) -> Result<M
     if response.cluster_id != identity.cluster.0 {
         return Err(MetaError::Unreachable("they belong to another cluster".to_string()));
     }
-    let generation = Generation::new(response.generation).ok_or_else(|| nonsense("generation"))?;
-    let volume = response.volume.ok_or_else(|| nonsense("volume"))?;
+    let generation = Generation::new(response.generation).ok_or_else(|| malformed("generation"))?;
+    let volume = response.volume.ok_or_else(|| malformed("volume"))?;
     Ok(MetaReply::Attached {
         lineage: tasks::lineage(&volume, response.views)?.into(),
-        described: Described {
+        descriptor: SizedDescriptor {
             descriptor: recovery::descriptor(&response.descriptor)?,
             size: ByteSize(volume.size_bytes),
         },
@@ -742,7 +766,7 @@ fn capability(bytes: &[u8]) -> Result<Capability, MetaError> {
     let mut reader = Reader::new(bytes);
     Capability::decode(&mut reader)
         .and_then(|capability| reader.finish().map(|()| capability))
-        .map_err(|_| nonsense("capability"))
+        .map_err(|_| malformed("capability"))
 }
 
 /// Converts group configurations, sorted by group index. Fails if an index is missing.
@@ -753,19 +777,19 @@ fn group_configs(mut groups: Vec<internal::GroupConfig>) -> Result<Vec<GroupConf
         .enumerate()
         .any(|(index, group)| group.index as usize != index)
     {
-        return Err(nonsense("list of groups"));
+        return Err(malformed("list of groups"));
     }
     groups.iter().map(group_config).collect()
 }
 
 fn group_config(group: &internal::GroupConfig) -> Result<GroupConfig, MetaError> {
-    group.read().map_err(|_| nonsense("group"))
+    group.to_config().map_err(|_| malformed("group"))
 }
 
 fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaError> {
     let entry = |device: &internal::DeviceRoute| {
-        let id = device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?;
-        cairn_wire::device_names::learn(id.uuid, &device.name);
+        let id = device_id(device.id.as_ref().ok_or_else(|| malformed("device"))?)?;
+        cairn_wire::device_names::register(id.uuid, &device.name);
         Ok(DeviceEntry {
             device: id,
             addresses: device.addresses.iter().take(ADDRESSES_MAX).cloned().collect(),
@@ -781,7 +805,7 @@ fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaEr
 }
 
 fn device_id(id: &internal::DeviceId) -> Result<DeviceId, MetaError> {
-    DeviceId::try_from(id).map_err(|_| nonsense("device"))
+    DeviceId::try_from(id).map_err(|_| malformed("device"))
 }
 
 fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
@@ -789,13 +813,13 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
         u8::try_from(value)
             .ok()
             .filter(|value| *value > 0)
-            .ok_or_else(|| nonsense(what))
+            .ok_or_else(|| malformed(what))
     };
     Ok(VolumeDescription {
         id: VolumeId(volume.id),
         name: volume.name.clone(),
         size: ByteSize(volume.size_bytes),
-        layout: Layout::new(volume.first_groups, volume.group_bytes).ok_or_else(|| nonsense("layout"))?,
+        layout: Layout::new(volume.first_groups, volume.group_bytes).ok_or_else(|| malformed("layout"))?,
         replicas: byte(volume.replicas, "replicas")?,
         quorums: Quorums {
             write_quorum: byte(volume.write_quorum, "write quorum")?,
@@ -808,19 +832,19 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
             DiskKind::Plain
         },
         turn: GuestTurn(volume.guest_turn),
-        guest: volume.guest.clone().and_then(admin::Guest::known).map(Box::new),
+        guest: volume.guest.clone().and_then(admin::Guest::to_guest).map(Box::new),
         encryption: match volume.key.clone() {
             Some(key) => Encryption::Locked(Arc::new(key.into())),
             None => Encryption::None,
         },
         checksum: match volume.checksum_algorithm {
             1 => ChecksumAlgorithm::Crc32,
-            _ => return Err(nonsense("checksum algorithm")),
+            _ => return Err(malformed("checksum algorithm")),
         },
     })
 }
 
-fn nonsense(what: &str) -> MetaError {
+fn malformed(what: &str) -> MetaError {
     MetaError::Refused(format!(
         "the metadata servers answered with a {what} that this version does not understand: upgrade the client"
     ))

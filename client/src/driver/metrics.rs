@@ -7,23 +7,23 @@ use std::time::Duration;
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Message;
-use cairn_wire::histogram::Seconds;
+use cairn_wire::histogram::DurationHistogram;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::DeviceLoad;
 use super::directory::ThreadIndex;
 use super::limits::NAMED_DEVICES_MAX;
-use super::socket::Calls;
+use super::socket::SyscallCounts;
 use super::volume_metrics::VolumeMetrics;
 use crate::core::api::Notice;
-use crate::volume::api::{AheadBytes, VolumeOp};
+use crate::volume::api::{ReadAheadBytes, VolumeOp};
 
 /// Label value shared by all devices or volumes beyond the limit on metric series. No real name contains parentheses.
 pub(super) const OTHERS: &str = "(other)";
 
 /// The kinds of I/O operation that metrics distinguish.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum OpKind {
     Read,
     Write,
     Flush,
@@ -32,43 +32,43 @@ pub(super) enum Kind {
     BlockStatus,
 }
 
-const KINDS: [(Kind, &str); 6] = [
-    (Kind::Read, "read"),
-    (Kind::Write, "write"),
-    (Kind::Flush, "flush"),
-    (Kind::Discard, "discard"),
-    (Kind::WriteZeroes, "write_zeroes"),
-    (Kind::BlockStatus, "block_status"),
+const KINDS: [(OpKind, &str); 6] = [
+    (OpKind::Read, "read"),
+    (OpKind::Write, "write"),
+    (OpKind::Flush, "flush"),
+    (OpKind::Discard, "discard"),
+    (OpKind::WriteZeroes, "write_zeroes"),
+    (OpKind::BlockStatus, "block_status"),
 ];
 
-impl Kind {
-    pub(super) fn of(op: &VolumeOp) -> (Kind, u64) {
+impl OpKind {
+    pub(super) fn of(op: &VolumeOp) -> (OpKind, u64) {
         match op {
-            VolumeOp::Read { length, .. } => (Kind::Read, u64::from(*length)),
-            VolumeOp::Write { data, .. } => (Kind::Write, data.len() as u64),
-            VolumeOp::Flush => (Kind::Flush, 0),
-            VolumeOp::Discard { length, .. } => (Kind::Discard, *length),
-            VolumeOp::WriteZeroes { length, .. } => (Kind::WriteZeroes, *length),
-            VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } => (Kind::BlockStatus, 0),
+            VolumeOp::Read { length, .. } => (OpKind::Read, u64::from(*length)),
+            VolumeOp::Write { data, .. } => (OpKind::Write, data.len() as u64),
+            VolumeOp::Flush => (OpKind::Flush, 0),
+            VolumeOp::Discard { length, .. } => (OpKind::Discard, *length),
+            VolumeOp::WriteZeroes { length, .. } => (OpKind::WriteZeroes, *length),
+            VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } => (OpKind::BlockStatus, 0),
         }
     }
 }
 
 pub(super) struct KindMetrics {
-    pub(super) seconds: Seconds,
+    pub(super) seconds: DurationHistogram,
     pub(super) bytes: Counter,
     pub(super) errors: Counter,
 }
 
 /// One thread's contribution to a gauge that shows the sum over all threads.
-pub(super) struct Share {
+pub(super) struct GaugeShare {
     gauge: Gauge,
     value: f64,
 }
 
-impl Share {
-    fn of(gauge: Gauge) -> Share {
-        Share { gauge, value: 0.0 }
+impl GaugeShare {
+    fn of(gauge: Gauge) -> GaugeShare {
+        GaugeShare { gauge, value: 0.0 }
     }
 
     pub(super) fn set(&mut self, value: f64) {
@@ -76,7 +76,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for GaugeShare {
     fn drop(&mut self) {
         self.set(0.0);
     }
@@ -90,16 +90,16 @@ pub(super) struct Metrics {
     /// A counter of seconds, held as a `Gauge` because only gauge handles accept fractions.
     thread_busy: Gauge,
     thread_operations: Counter,
-    thread_volumes: Share,
+    thread_volumes: GaugeShare,
     kinds: [KindMetrics; KINDS.len()],
     pub(super) by_volume: VolumeMetrics,
-    pub(super) in_flight: Share,
-    pub(super) guest_bytes: Share,
-    volumes: Share,
-    devices_up: Share,
-    devices_down: Share,
-    device_in_flight: Share,
-    device_queued: Share,
+    pub(super) in_flight: GaugeShare,
+    pub(super) guest_bytes: GaugeShare,
+    volumes: GaugeShare,
+    devices_up: GaugeShare,
+    devices_down: GaugeShare,
+    device_in_flight: GaugeShare,
+    device_queued: GaugeShare,
     pub(super) device_sent_bytes: Counter,
     pub(super) device_received_bytes: Counter,
     pub(super) device_refused: Counter,
@@ -118,36 +118,37 @@ pub(super) struct Metrics {
     pub(super) meta_calls: Counter,
     damaged: Counter,
     repaired: Counter,
-    round_trips: BTreeMap<Option<DeviceUuid>, Seconds>,
-    queue: Seconds,
-    read: Seconds,
-    write: Seconds,
-    flush: Seconds,
+    round_trips: BTreeMap<Option<DeviceUuid>, DurationHistogram>,
+    queue: DurationHistogram,
+    read: DurationHistogram,
+    write: DurationHistogram,
+    flush: DurationHistogram,
 }
 
 impl Metrics {
     pub(super) fn new(thread: ThreadIndex) -> Metrics {
         let thread = [("thread", thread.number().to_string())];
-        let stage =
-            |stage: &'static str| Seconds::new("cairn_client_device_stage_seconds", vec![Label::new("stage", stage)]);
+        let stage = |stage: &'static str| {
+            DurationHistogram::new("cairn_client_device_stage_seconds", vec![Label::new("stage", stage)])
+        };
         Metrics {
             busy: Duration::ZERO,
             operations: 0,
             thread_busy: gauge!("cairn_client_thread_busy_seconds_total", &thread),
             thread_operations: counter!("cairn_client_thread_operations_total", &thread),
-            thread_volumes: Share::of(gauge!("cairn_client_thread_volumes", &thread)),
+            thread_volumes: GaugeShare::of(gauge!("cairn_client_thread_volumes", &thread)),
             kinds: KINDS.map(|(_, name)| KindMetrics {
-                seconds: Seconds::new("cairn_client_operation_seconds", vec![Label::new("op", name)]),
+                seconds: DurationHistogram::new("cairn_client_operation_seconds", vec![Label::new("op", name)]),
                 bytes: counter!("cairn_client_operation_bytes_total", "op" => name),
                 errors: counter!("cairn_client_operation_errors_total", "op" => name),
             }),
-            in_flight: Share::of(gauge!("cairn_client_operations_in_flight")),
-            guest_bytes: Share::of(gauge!("cairn_export_held_bytes")),
-            volumes: Share::of(gauge!("cairn_client_open_volumes")),
-            devices_up: Share::of(gauge!("cairn_client_devices", "state" => "up")),
-            devices_down: Share::of(gauge!("cairn_client_devices", "state" => "down")),
-            device_in_flight: Share::of(gauge!("cairn_client_device_requests", "state" => "in_flight")),
-            device_queued: Share::of(gauge!("cairn_client_device_requests", "state" => "queued")),
+            in_flight: GaugeShare::of(gauge!("cairn_client_operations_in_flight")),
+            guest_bytes: GaugeShare::of(gauge!("cairn_export_held_bytes")),
+            volumes: GaugeShare::of(gauge!("cairn_client_open_volumes")),
+            devices_up: GaugeShare::of(gauge!("cairn_client_devices", "state" => "up")),
+            devices_down: GaugeShare::of(gauge!("cairn_client_devices", "state" => "down")),
+            device_in_flight: GaugeShare::of(gauge!("cairn_client_device_requests", "state" => "in_flight")),
+            device_queued: GaugeShare::of(gauge!("cairn_client_device_requests", "state" => "queued")),
             device_sent_bytes: counter!("cairn_client_device_sent_bytes_total"),
             device_received_bytes: counter!("cairn_client_device_received_bytes_total"),
             device_refused: counter!("cairn_client_device_refused_total"),
@@ -188,14 +189,14 @@ impl Metrics {
     }
 
     /// Adds this thread's system call counts since the last call to the process-wide counters.
-    pub(super) fn calls(&self, calls: Calls) {
+    pub(super) fn calls(&self, calls: SyscallCounts) {
         self.epoll_wait.increment(calls.epoll_wait);
         self.readv.increment(calls.readv);
         self.writev.increment(calls.writev);
         self.io_uring_enter.increment(calls.io_uring_enter);
     }
 
-    pub(super) fn read_ahead(&self, bytes: AheadBytes) {
+    pub(super) fn read_ahead(&self, bytes: ReadAheadBytes) {
         self.read_ahead_bytes.increment(bytes.read);
         self.read_ahead_used_bytes.increment(bytes.used);
     }
@@ -231,7 +232,7 @@ impl Metrics {
             .entry(is_named.then_some(device))
             .or_insert_with_key(|device| {
                 let name = device.map_or(OTHERS.to_string(), |device| device.to_string());
-                Seconds::coarse(
+                DurationHistogram::coarse(
                     "cairn_client_device_round_trip_seconds",
                     vec![Label::new("device", name)],
                 )
@@ -240,23 +241,23 @@ impl Metrics {
     }
 
     /// Records the queue, disk and flush times that a device reports in its response.
-    pub(super) fn answer(&mut self, message: &Message) {
-        let record = |stage: &mut Seconds, micros: u32| stage.record(Duration::from_micros(micros.into()));
+    pub(super) fn record_response(&mut self, message: &Message) {
+        let record = |stage: &mut DurationHistogram, micros: u32| stage.record(Duration::from_micros(micros.into()));
         match message {
-            Message::Durable(answer) => {
-                record(&mut self.queue, answer.queue_us);
-                record(&mut self.write, answer.write_us);
-                record(&mut self.flush, answer.flush_us);
+            Message::Durable(response) => {
+                record(&mut self.queue, response.queue_us);
+                record(&mut self.write, response.write_us);
+                record(&mut self.flush, response.flush_us);
             }
-            Message::ReadAnswer(answer) => {
-                record(&mut self.queue, answer.queue_us);
-                record(&mut self.read, answer.read_us);
+            Message::ReadAnswer(response) => {
+                record(&mut self.queue, response.queue_us);
+                record(&mut self.read, response.read_us);
             }
             _ => {}
         }
     }
 
-    pub(super) fn kind(&mut self, kind: Kind) -> &mut KindMetrics {
+    pub(super) fn kind(&mut self, kind: OpKind) -> &mut KindMetrics {
         &mut self.kinds[kind as usize]
     }
 

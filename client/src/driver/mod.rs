@@ -41,18 +41,18 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 use host::own_process;
 pub use host::{has_ended, has_guest_ended, qemu_options};
-pub(crate) use mailbox::RepairEnded;
+pub(crate) use mailbox::RepairOutcome;
 pub use meta::OpenError;
 pub(crate) use meta::describe_id;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use running::spawn;
-pub use running::{Died, Running, Settings, StartError};
-pub use thread::Ended;
+pub use running::{DriverHandle, Settings, StartError, ThreadDied};
+pub use thread::ShutdownSummary;
 
 use crate::core::api::{Action, Event, VolumeHandle};
-use crate::core::{ClientCore, Trips};
-use crate::fencing::api::{Carried, SessionId};
-use crate::volume::api::AheadBytes;
+use crate::core::{ClientCore, LatencyStats};
+use crate::fencing::api::{SessionId, TakeoverState};
+use crate::volume::api::ReadAheadBytes;
 
 /// The state machine that a driver thread runs: [`ClientCore`], or a mock in tests.
 pub trait Core: Send + 'static {
@@ -68,24 +68,24 @@ pub trait Core: Send + 'static {
     fn has_room(&self, volume: VolumeHandle) -> bool;
     /// Returns whether the volume's attachment has ended permanently, so that all operations fail until the volume is
     /// reopened.
-    fn is_over(&self, volume: VolumeHandle) -> bool;
+    fn has_ended(&self, volume: VolumeHandle) -> bool;
     /// Returns whether any attachment still uses a capability signed by the root key that is being retired.
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
     /// Returns the state needed to hand a session over to a new process of the export. See
-    /// [`Gate::carried`](crate::fencing::Gate::carried).
-    fn carried(&self, _volume: VolumeId, _session: SessionId) -> Option<Carried> {
-        Some(Carried::default())
+    /// [`Gate::takeover_state`](crate::fencing::Gate::takeover_state).
+    fn takeover_state(&self, _volume: VolumeId, _session: SessionId) -> Option<TakeoverState> {
+        Some(TakeoverState::default())
     }
     /// Returns and resets the latency statistics of an attached volume.
-    fn take_trips(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
+    fn take_latency_stats(&mut self, _volume: VolumeHandle) -> Option<(VolumeId, LatencyStats)> {
         None
     }
     /// Returns the counts of device connections and requests, for metrics.
     fn device_load(&self) -> DeviceLoad;
     /// Returns and resets the counts of bytes read ahead and used, for metrics.
-    fn take_ahead_bytes(&mut self) -> AheadBytes;
+    fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes;
     /// Returns and resets the number of blocks written back by reads served before the replicas were compared (rule
     /// 70), for metrics.
     fn take_written_back_blocks(&mut self) -> u64;
@@ -114,8 +114,8 @@ impl Core for ClientCore {
         self.has_room(volume)
     }
 
-    fn is_over(&self, volume: VolumeHandle) -> bool {
-        self.is_over(volume)
+    fn has_ended(&self, volume: VolumeHandle) -> bool {
+        self.has_ended(volume)
     }
 
     fn needs_old_root(&self) -> bool {
@@ -126,12 +126,12 @@ impl Core for ClientCore {
         self.size(volume)
     }
 
-    fn carried(&self, volume: VolumeId, session: SessionId) -> Option<Carried> {
-        self.carried(volume, session)
+    fn takeover_state(&self, volume: VolumeId, session: SessionId) -> Option<TakeoverState> {
+        self.takeover_state(volume, session)
     }
 
-    fn take_trips(&mut self, volume: VolumeHandle) -> Option<(VolumeId, Trips)> {
-        self.take_trips(volume)
+    fn take_latency_stats(&mut self, volume: VolumeHandle) -> Option<(VolumeId, LatencyStats)> {
+        self.take_latency_stats(volume)
     }
 
     fn device_load(&self) -> DeviceLoad {
@@ -144,8 +144,8 @@ impl Core for ClientCore {
         load
     }
 
-    fn take_ahead_bytes(&mut self) -> AheadBytes {
-        self.take_ahead_bytes()
+    fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes {
+        self.take_read_ahead_bytes()
     }
 
     fn take_written_back_blocks(&mut self) -> u64 {

@@ -12,14 +12,14 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Hello, Message, Purpose, features};
 use cairn_proto::time::Time;
-use cairn_trust::Distrust;
+use cairn_trust::TrustError;
 use cairn_wire::fan_out::{FAN_OUT_MAX, FAN_OUT_PIECES_MAX};
-use cairn_wire::frames::{FrameReader, Next};
+use cairn_wire::frames::{FrameProgress, FrameReader};
 use cairn_wire::limits::RECEIVE_BYTES_MAX;
-use cairn_wire::local::{check_same_user, names_at, prepare_local};
+use cairn_wire::local::{check_same_user, prepare_local, socket_names};
 use cairn_wire::outbox::Outbox;
-use cairn_wire::tcp::send_at_once;
-use cairn_wire::tls::{Records, TlsError, Wire};
+use cairn_wire::tcp::disable_send_delay;
+use cairn_wire::tls::{Encryption, RecordBuffer, TlsError};
 use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
@@ -37,7 +37,7 @@ enum Stage {
     Resolving,
     /// The connection was lost recently, so the attempt waits for a random delay. This keeps all clients from
     /// reconnecting at the same instant.
-    Holding {
+    Delayed {
         addresses: VecDeque<SocketAddr>,
         until: Time,
     },
@@ -78,8 +78,8 @@ pub(super) struct Link {
     stage: Stage,
     /// The keys accepted for the node. After the TLS handshake, only the key with which it authenticated.
     keys: Vec<Fingerprint>,
-    wire: Wire,
-    records: Records,
+    wire: Encryption,
+    records: RecordBuffer,
     outbox: Outbox,
     /// The request whose round-trip time is being sampled, with its send time. Only one at a time, to keep the overhead
     /// low.
@@ -88,7 +88,7 @@ pub(super) struct Link {
 
 /// The reason why a connection to a node has ended.
 #[derive(Debug, thiserror::Error)]
-enum Over {
+enum CloseReason {
     #[error("the node closed it")]
     Closed,
     #[error("{0}")]
@@ -106,21 +106,21 @@ enum Over {
 
 impl Link {
     /// Returns the time until which the connection attempt is delayed, if it is.
-    pub(super) fn held_until(&self) -> Option<Time> {
+    pub(super) fn delayed_until(&self) -> Option<Time> {
         match self.stage {
-            Stage::Holding { until, .. } => Some(until),
+            Stage::Delayed { until, .. } => Some(until),
             _ => None,
         }
     }
 
     /// Returns whether the socket is connected and writable.
-    fn takes_more(&self) -> bool {
+    fn is_writable(&self) -> bool {
         matches!(self.stage, Stage::Up { .. }) && self.readiness.writable
     }
 
     pub(super) fn is_overdue(&self, now: Time) -> bool {
         match &self.stage {
-            Stage::Connecting { deadline: at, .. } | Stage::Holding { until: at, .. } => now >= *at,
+            Stage::Connecting { deadline: at, .. } | Stage::Delayed { until: at, .. } => now >= *at,
             Stage::Resolving | Stage::Up { .. } => false,
         }
     }
@@ -151,8 +151,8 @@ impl Driver {
             stage: Stage::Resolving,
             keys: target.keys.clone(),
             target,
-            wire: Wire::Plain,
-            records: Records::default(),
+            wire: Encryption::Plain,
+            records: RecordBuffer::default(),
             outbox: Outbox::default(),
             measured: None,
         });
@@ -163,7 +163,7 @@ impl Driver {
         let literal = addresses.iter().take(ADDRESSES_MAX).map(|address| address.parse().ok());
         match literal.collect() {
             Some(addresses) => self.begin(key, link, addresses),
-            None => match self.ask(Job::Resolve { conn, addresses }) {
+            None => match self.enqueue_job(Job::Resolve { conn, addresses }) {
                 Ok(()) => self.sources[key] = Some(Source::Node(link)),
                 Err(_) => self.link_gone(key, &link, true),
             },
@@ -191,7 +191,7 @@ impl Driver {
         let [drawn] = *cairn_trust::random();
         let until = self.now + RECONNECT_JITTER_MAX * u32::from(drawn) / u32::from(u8::MAX);
         self.next_check = self.next_check.min(until);
-        link.stage = Stage::Holding { addresses, until };
+        link.stage = Stage::Delayed { addresses, until };
         self.sources[key] = Some(Source::Node(link));
     }
 
@@ -229,7 +229,7 @@ impl Driver {
     pub(super) fn try_next_address(&mut self, key: usize, mut link: Box<Link>) {
         match std::mem::replace(&mut link.stage, Stage::Resolving) {
             Stage::Connecting { rest, .. } => self.try_addresses(key, link, rest),
-            Stage::Holding { addresses, .. } => self.try_addresses(key, link, addresses),
+            Stage::Delayed { addresses, .. } => self.try_addresses(key, link, addresses),
             Stage::Resolving | Stage::Up { .. } => panic!("no address of {} is being tried", link.first.device),
         }
     }
@@ -256,14 +256,14 @@ impl Driver {
             }
         }
         match self.receive(&mut link) {
-            Err(Over::Tls(TlsError::Distrust(why))) => self.met_unauthenticated_peer(key, link, &why),
+            Err(CloseReason::Tls(TlsError::Untrusted(why))) => self.handle_unauthenticated_peer(key, link, &why),
             result => self.put_back(key, link, result),
         }
     }
 
     /// Handles a peer that failed to authenticate with the device's key, and tries the next address. No requests were
     /// sent to that peer.
-    fn met_unauthenticated_peer(&mut self, key: usize, mut link: Box<Link>, why: &Distrust) {
+    fn handle_unauthenticated_peer(&mut self, key: usize, mut link: Box<Link>, why: &TrustError) {
         let Stage::Up { address, rest, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
             unreachable!("a handshake was under way")
         };
@@ -275,7 +275,7 @@ impl Driver {
             let advice = "using the other replicas; find out who listens at that address";
             tracing::warn!(%why, "an unknown peer answers for device {} at {address}: {advice}", link.first.device);
         }
-        link.wire = Wire::Plain;
+        link.wire = Encryption::Plain;
         self.try_addresses(key, link, rest);
     }
 
@@ -291,8 +291,8 @@ impl Driver {
         match stream {
             Stream::Unix(_) => self.core.handle(self.now, Event::Connected { conn: link.first.conn }),
             Stream::Tcp(_) => {
-                link.wire = self.keyring.call(link.target.own_key, &link.keys);
-                link.records = Records::new(RECEIVE_BYTES_MAX);
+                link.wire = self.keyring.client_session(link.target.own_key, &link.keys);
+                link.records = RecordBuffer::new(RECEIVE_BYTES_MAX);
             }
         }
         let reader = FrameReader::new(FRAME_READ_AHEAD_BYTES);
@@ -304,7 +304,7 @@ impl Driver {
         };
     }
 
-    fn receive(&mut self, link: &mut Link) -> Result<(), Over> {
+    fn receive(&mut self, link: &mut Link) -> Result<(), CloseReason> {
         for _ in 0..ROUNDS_MAX {
             let Stage::Up { stream, reader, .. } = &mut link.stage else {
                 return Ok(());
@@ -313,32 +313,36 @@ impl Driver {
                 return Ok(());
             }
             let [data, ahead] = match link.wire {
-                Wire::Plain => reader.room(),
-                Wire::Tls(_) => [&mut [], link.records.room()],
+                Encryption::Plain => reader.spare_buffers(),
+                Encryption::Tls(_) => [&mut [], link.records.spare_buffer()],
             };
-            let outcome = stream.read_into(data, ahead, &mut self.calls).map_err(Over::Lost)?;
+            let outcome = stream
+                .read_into(data, ahead, &mut self.calls)
+                .map_err(CloseReason::Lost)?;
             link.readiness.after_read(outcome);
             let count = match outcome {
-                ReadOutcome::End => return Err(Over::Closed),
-                ReadOutcome::Nothing => return Ok(()),
-                ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
+                ReadOutcome::End => return Err(CloseReason::Closed),
+                ReadOutcome::WouldBlock => return Ok(()),
+                ReadOutcome::Bytes(count) | ReadOutcome::Drained(count) => count,
             };
             self.metrics.device_received_bytes.increment(count as u64);
-            let Wire::Tls(tls) = &mut link.wire else {
+            let Encryption::Tls(tls) = &mut link.wire else {
                 reader.received(count);
                 self.deliver(link)?;
                 continue;
             };
             link.records.received(count);
-            if tls.is_handshaking() && tls.shake(&mut link.records).map_err(Over::Tls)? {
+            if tls.is_handshaking() && tls.advance_handshake(&mut link.records).map_err(CloseReason::Tls)? {
                 let peer = self.keyring.identity.check(tls.peer_certificate());
-                link.keys = vec![peer.map_err(|_| Over::Revoked)?.fingerprint];
+                link.keys = vec![peer.map_err(|_| CloseReason::Revoked)?.fingerprint];
                 self.keyring.impersonated.remove(&link.first.device);
                 self.metrics.device_handshakes.increment(1);
                 self.core.handle(self.now, Event::Connected { conn: link.first.conn });
             }
-            while let (Wire::Tls(tls), Stage::Up { reader, .. }) = (&mut link.wire, &mut link.stage)
-                && let count @ 1.. = tls.read(&mut link.records, reader.room()).map_err(Over::Tls)?
+            while let (Encryption::Tls(tls), Stage::Up { reader, .. }) = (&mut link.wire, &mut link.stage)
+                && let count @ 1.. = tls
+                    .read(&mut link.records, reader.spare_buffers())
+                    .map_err(CloseReason::Tls)?
             {
                 reader.received(count);
                 self.deliver(link)?;
@@ -348,14 +352,14 @@ impl Driver {
     }
 
     /// Passes all completely received frames to the core, except channel control frames, which are handled here.
-    fn deliver(&mut self, link: &mut Link) -> Result<(), Over> {
+    fn deliver(&mut self, link: &mut Link) -> Result<(), CloseReason> {
         while let Stage::Up { reader, .. } = &mut link.stage
             && let Some(envelope) = next_frame(reader)?
         {
             let (channel, _) = reader.last_frame();
             link.channels.is_suspect = false;
             if link.channels.sharing == Sharing::Unknown {
-                for session in link.channels.learn(&envelope.message) {
+                for session in link.channels.detect_sharing(&envelope.message) {
                     match link.channels.sharing {
                         Sharing::Shared => self.core.handle(self.now, Event::Connected { conn: session.conn }),
                         _ => self.connect(session, link.target.clone()),
@@ -374,9 +378,9 @@ impl Driver {
                     self.session_gone(conn, false);
                 }
                 message => {
-                    self.metrics.answer(message);
+                    self.metrics.record_response(message);
                     if let Message::Durable(done) = message {
-                        self.busy_poll.wrote(self.now, done.device_time());
+                        self.busy_poll.record_write(self.now, done.device_time());
                     }
                     if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
                         self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
@@ -385,7 +389,7 @@ impl Driver {
                 }
             }
         }
-        link.channels.is_used().then_some(()).ok_or(Over::Closed)
+        link.channels.is_used().then_some(()).ok_or(CloseReason::Closed)
     }
 
     /// Closes the connections to devices whose keys are revoked.
@@ -394,7 +398,7 @@ impl Driver {
             let is_revoked =
                 |source: &mut Source| matches!(source, Source::Node(it) if self.keyring.are_revoked(&it.keys));
             if let Some(Source::Node(link)) = self.sources[key].take_if(is_revoked) {
-                self.put_back(key, link, Err(Over::Revoked));
+                self.put_back(key, link, Err(CloseReason::Revoked));
             }
         }
     }
@@ -444,12 +448,12 @@ impl Driver {
     fn send_together(&mut self, links: &mut [(usize, Box<Link>)]) {
         let Some(fan_out) = self
             .fan_out
-            .take_if(|_| links.iter().all(|(_, link)| link.takes_more()))
+            .take_if(|_| links.iter().all(|(_, link)| link.is_writable()))
         else {
             return;
         };
         for (_, link) in links.iter_mut() {
-            link.wire.seal(&mut link.outbox);
+            link.wire.encrypt(&mut link.outbox);
         }
         let mut slices = [[IoSlice::new(&[]); FAN_OUT_PIECES_MAX]; FAN_OUT_MAX];
         let mut sends = Vec::with_capacity(FAN_OUT_MAX);
@@ -474,32 +478,32 @@ impl Driver {
         }
     }
 
-    fn transmit(&mut self, link: &mut Link) -> Result<(), Over> {
+    fn transmit(&mut self, link: &mut Link) -> Result<(), CloseReason> {
         let Stage::Up { stream, .. } = &mut link.stage else {
             return Ok(());
         };
         while link.readiness.writable {
-            link.wire.seal(&mut link.outbox);
+            link.wire.encrypt(&mut link.outbox);
             let ready = link.wire.ready_mut(&mut link.outbox);
             let before = ready.bytes();
             if before == 0 {
                 break;
             }
-            link.readiness.writable = stream.write_from(ready, &mut self.calls).map_err(Over::Lost)?;
+            link.readiness.writable = stream.write_from(ready, &mut self.calls).map_err(CloseReason::Lost)?;
             self.metrics.device_sent_bytes.increment(before - ready.bytes());
         }
         match link.channels.is_overfull(&link.outbox) {
-            true => Err(Over::Stuck),
+            true => Err(CloseReason::Stuck),
             false => Ok(()),
         }
     }
 
-    fn put_back(&mut self, key: usize, mut link: Box<Link>, result: Result<(), Over>) {
+    fn put_back(&mut self, key: usize, mut link: Box<Link>, result: Result<(), CloseReason>) {
         let watched = match &mut link.stage {
             Stage::Up { stream, .. } => link.readiness.watch(stream, self.poll.registry(), token_of(key)),
             _ => Ok(()),
         };
-        if let Err(over) = result.and(watched.map_err(Over::Lost)) {
+        if let Err(over) = result.and(watched.map_err(CloseReason::Lost)) {
             tracing::info!(addresses = ?link.target.addresses, "the connection to a node ended: {over}");
             if self.lost.len() >= LOST_MAX {
                 self.lost.clear();
@@ -508,7 +512,7 @@ impl Driver {
                 .extend(link.channels.sessions().map(|it| (it.device, self.now)));
             return self.link_gone(key, &link, false);
         }
-        link.wire.seal(&mut link.outbox);
+        link.wire.encrypt(&mut link.outbox);
         if link.readiness.writable && !link.wire.ready(&link.outbox).is_empty() {
             self.unsent.insert(key);
         }
@@ -574,17 +578,17 @@ fn encode(envelope: &Envelope) -> EncodedFrame {
     Envelope { message, ..*envelope }.encode()
 }
 
-fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, Over> {
-    let buffer = |bytes: usize| Some(BlockBuf::to_be_filled(bytes / BLOCK_BYTES));
-    match reader.next_frame(|_| Ok(()), buffer).map_err(Over::Frame)? {
-        Next::Frame(envelope) => Ok(Some(envelope)),
-        Next::More | Next::NoMemory => Ok(None),
+fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, CloseReason> {
+    let buffer = |bytes: usize| Some(BlockBuf::for_overwrite(bytes / BLOCK_BYTES));
+    match reader.next_frame(|_| Ok(()), buffer).map_err(CloseReason::Frame)? {
+        FrameProgress::Frame(envelope) => Ok(Some(envelope)),
+        FrameProgress::Incomplete | FrameProgress::NoMemory => Ok(None),
     }
 }
 
 /// Starts a non-blocking connect to `address`, preferring the device's Unix socket if it is on this machine.
 fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
-    for name in names_at(address).into_iter().filter(|_| !is_tls_only) {
+    for name in socket_names(address).into_iter().filter(|_| !is_tls_only) {
         let local = UnixStream::connect_addr(&name).and_then(|stream| {
             check_same_user(&stream)?;
             prepare_local(&stream)?;
@@ -596,7 +600,7 @@ fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
         }
     }
     let stream = TcpStream::connect(address)?;
-    send_at_once(&stream)?;
+    disable_send_delay(&stream)?;
     Ok(Stream::Tcp(stream))
 }
 

@@ -41,8 +41,8 @@ impl Peers {
     }
 
     /// Returns the thread that serves `volume`; `None` if it is this thread.
-    pub(super) fn elsewhere(&self, volume: VolumeId) -> Option<ThreadIndex> {
-        Some(self.directory.home_of(volume)).filter(|home| *home != self.own)
+    pub(super) fn other_thread_of(&self, volume: VolumeId) -> Option<ThreadIndex> {
+        Some(self.directory.thread_of(volume)).filter(|home| *home != self.own)
     }
 
     /// Forwards the shutdown from the first thread to the others. They thus receive everything that it sent earlier,

@@ -16,10 +16,10 @@ use tokio::sync::{oneshot, watch};
 use super::directory::ThreadIndex;
 use super::host::Host;
 use super::limits::{REVOKED_KEYS_DEADLINE, START_DEADLINE};
-use super::mailbox::{Command, Mailbox, RepairEnded};
-use super::meta::{Identity, answer_jobs, permits, watch};
+use super::mailbox::{Command, Mailbox, RepairOutcome};
+use super::meta::{Identity, permits, spawn_job_runners, watch};
 use super::peers::Peers;
-use super::thread::{Driver, Ended, WAKER};
+use super::thread::{Driver, ShutdownSummary, WAKER};
 use super::{Core, meta};
 use crate::core::ClientCore;
 use crate::core::api::{CoreConfig, VolumeDescription};
@@ -65,37 +65,37 @@ pub enum StartError {
 /// The error for a driver thread that has exited unexpectedly.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a thread that serves I/O has ended: {0}; start the process again")]
-pub struct Died(String);
+pub struct ThreadDied(String);
 
 /// The combined exit status of the driver threads so far.
-struct Ends {
+struct ExitState {
     running: usize,
-    sum: Result<Ended, Died>,
+    sum: Result<ShutdownSummary, ThreadDied>,
 }
 
-impl Ends {
+impl ExitState {
     /// Returns whether the outcome is final: all threads have exited, or one has died. A dead thread's volumes can be
     /// served only after a process restart.
-    fn are_known(&self) -> bool {
+    fn is_final(&self) -> bool {
         self.running == 0 || self.sum.is_err()
     }
 }
 
 /// A guard that reports a thread's exit when it is dropped, including on a panic.
-struct End {
-    ends: watch::Sender<Ends>,
-    result: Result<Ended, Died>,
+struct ExitGuard {
+    exit_state: watch::Sender<ExitState>,
+    result: Result<ShutdownSummary, ThreadDied>,
 }
 
-impl End {
-    fn tell(mut self, result: io::Result<Ended>) {
-        self.result = result.map_err(|error| Died(error.to_string()));
+impl ExitGuard {
+    fn report(mut self, result: io::Result<ShutdownSummary>) {
+        self.result = result.map_err(|error| ThreadDied(error.to_string()));
     }
 }
 
-impl Drop for End {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.ends.send_modify(|ends| {
+        self.exit_state.send_modify(|ends| {
             ends.running -= 1;
             match (&mut ends.sum, &self.result) {
                 (Ok(sum), Ok(ended)) => {
@@ -110,47 +110,47 @@ impl Drop for End {
 }
 
 /// A handle to the running driver threads of a client. Dropping it requests a shutdown without waiting for it.
-pub struct Running {
+pub struct DriverHandle {
     pub(super) identity: cairn_trust::Identity,
     ids: Vec<[u8; 16]>,
     export: ExportId,
     /// The mailbox of the first thread.
     mailbox: Arc<Mailbox>,
     threads: Vec<JoinHandle<()>>,
-    ends: watch::Receiver<Ends>,
+    exit_state: watch::Receiver<ExitState>,
 }
 
-/// The runtime's side of one driver thread's job queues and mailbox, to be served by [`meta::answer_jobs`].
-pub(crate) struct Questions {
-    pub(super) jobs: meta::Jobs,
+/// The runtime's side of one driver thread's job queues and mailbox, to be served by [`meta::spawn_job_runners`].
+pub(crate) struct JobEndpoint {
+    pub(super) jobs: meta::JobReceivers,
     pub(super) mailbox: Arc<Mailbox>,
 }
 
 /// Starts one driver thread for each of `cores`. The caller must execute each thread's jobs, using the returned
-/// `Questions`.
+/// `JobEndpoint`.
 pub(crate) fn spawn<C: Core>(
     cores: Vec<C>,
     identity: cairn_trust::Identity,
     settings: &Settings,
     frontends: Vec<Box<dyn Frontend>>,
-) -> io::Result<(Running, Vec<Questions>)> {
+) -> io::Result<(DriverHandle, Vec<JobEndpoint>)> {
     let polls: Vec<Poll> = cores.iter().map(|_| Poll::new()).collect::<io::Result<_>>()?;
     let mailbox = |poll: &Poll| Ok(Arc::new(Mailbox::new(Waker::new(poll.registry(), WAKER)?)));
     let mailboxes: Vec<Arc<Mailbox>> = polls.iter().map(mailbox).collect::<io::Result<_>>()?;
     let host = Host::of(settings.socket.as_deref())?;
     let mut drivers = Vec::new();
-    let mut questions = Vec::new();
+    let mut endpoints = Vec::new();
     for ((core, poll), peers) in cores.into_iter().zip(polls).zip(Peers::of(&mailboxes)) {
-        let (asked, jobs) = meta::lanes();
+        let (job_senders, jobs) = meta::lanes();
         let mailbox = peers.own_mailbox().clone();
-        questions.push(Questions { jobs, mailbox });
-        let host = host.part(|volume| peers.elsewhere(volume).is_none());
+        endpoints.push(JobEndpoint { jobs, mailbox });
+        let host = host.part(|volume| peers.other_thread_of(volume).is_none());
         drivers.push(Driver::new(
             Box::new(core),
             identity.clone(),
             poll,
             peers,
-            asked,
+            job_senders,
             settings.busy_poll,
             host,
         ));
@@ -158,30 +158,30 @@ pub(crate) fn spawn<C: Core>(
     for frontend in frontends {
         drivers[0].add(frontend)?;
     }
-    let (sender, ends) = watch::channel(Ends {
+    let (sender, ends) = watch::channel(ExitState {
         running: drivers.len(),
-        sum: Ok(Ended::default()),
+        sum: Ok(ShutdownSummary::default()),
     });
-    let mut running = Running {
+    let mut running = DriverHandle {
         identity,
         ids: Vec::from_iter(settings.socket.is_some().then_some(host.export.0)),
         export: host.export,
         mailbox: mailboxes[0].clone(),
         threads: Vec::new(),
-        ends,
+        exit_state: ends,
     };
     for driver in drivers {
-        let end = End {
-            ends: sender.clone(),
-            result: Err(Died("it panicked, see the log".to_string())),
+        let end = ExitGuard {
+            exit_state: sender.clone(),
+            result: Err(ThreadDied("it panicked, see the log".to_string())),
         };
         let thread = std::thread::Builder::new().name(format!("cairn-driver-{}", driver.peers.own.number()));
-        running.threads.push(thread.spawn(move || end.tell(driver.run()))?);
+        running.threads.push(thread.spawn(move || end.report(driver.run()))?);
     }
-    Ok((running, questions))
+    Ok((running, endpoints))
 }
 
-impl Running {
+impl DriverHandle {
     /// Starts the driver threads for the cluster of `meta`, with `frontends` on the first thread. The metadata servers
     /// see each thread as a separate client. `description` is shown to operators who look up a volume's holder. Must be
     /// called within a tokio runtime, which then runs the metadata requests.
@@ -193,7 +193,7 @@ impl Running {
         description: &str,
         settings: Settings,
         frontends: Vec<Box<dyn Frontend>>,
-    ) -> Result<Running, StartError> {
+    ) -> Result<DriverHandle, StartError> {
         // Start even if no server responds: after a power loss the metadata servers may come up last. An impostor at
         // one of their addresses must not prevent the start either.
         if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
@@ -227,15 +227,15 @@ impl Running {
             })
         });
         let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
-        let (mut running, questions) = started.map_err(StartError::System)?;
+        let (mut running, endpoints) = started.map_err(StartError::System)?;
         running.ids.extend(clients.iter().map(|client| client.0));
         let is_wrong_cluster = Arc::<AtomicBool>::default();
         let permits = permits();
-        for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
+        for (index, (JobEndpoint { jobs, mailbox }, &client)) in endpoints.into_iter().zip(&clients).enumerate() {
             let identity = Identity {
                 cluster,
                 client,
-                words: match clients.len() {
+                description: match clients.len() {
                     1 => description.to_string(),
                     count => format!("{description}, thread {} of {count}", ThreadIndex(index).number()),
                 },
@@ -244,7 +244,7 @@ impl Running {
                 keys: settings.keys.clone(),
                 is_wrong_cluster: is_wrong_cluster.clone(),
             };
-            answer_jobs(&meta, identity, jobs, permits.clone(), &mailbox);
+            spawn_job_runners(&meta, identity, jobs, permits.clone(), &mailbox);
             let meta = meta.clone();
             let ended = running.ended();
             tokio::spawn(async move {
@@ -261,10 +261,10 @@ impl Running {
     ///
     /// # Errors
     /// A thread has died.
-    pub fn ended(&self) -> impl Future<Output = Result<Ended, Died>> + use<> {
-        let mut ends = self.ends.clone();
+    pub fn ended(&self) -> impl Future<Output = Result<ShutdownSummary, ThreadDied>> + use<> {
+        let mut ends = self.exit_state.clone();
         async move {
-            let ends = ends.wait_for(Ends::are_known).await;
+            let ends = ends.wait_for(ExitState::is_final).await;
             ends.expect("each thread tells its end").sum.clone()
         }
     }
@@ -273,7 +273,7 @@ impl Running {
     ///
     /// # Errors
     /// A thread had already died.
-    pub async fn shut_down(mut self) -> Result<Ended, Died> {
+    pub async fn shut_down(mut self) -> Result<ShutdownSummary, ThreadDied> {
         self.stop();
         let ended = self.ended().await?;
         // Joining does not block for long: the threads have already reported their exit.
@@ -299,8 +299,8 @@ impl Running {
     }
 
     /// Returns whether all threads have exited, or one has died.
-    pub fn is_over(&self) -> bool {
-        self.ends.borrow().are_known()
+    pub fn has_ended(&self) -> bool {
+        self.exit_state.borrow().is_final()
     }
 
     /// Requests a graceful shutdown of the threads, without waiting for it.
@@ -309,20 +309,20 @@ impl Running {
     }
 
     /// Repairs a volume, and returns when it is healthy or another client holds it.
-    pub(crate) async fn repair(&self, description: VolumeDescription) -> RepairEnded {
+    pub(crate) async fn repair(&self, description: VolumeDescription) -> RepairOutcome {
         let (reply, ended) = oneshot::channel();
         self.send(Command::Repair { description, reply });
-        ended.await.unwrap_or(RepairEnded { granted: None })
+        ended.await.unwrap_or(RepairOutcome { granted: None })
     }
 }
 
-impl Drop for Running {
+impl Drop for DriverHandle {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-impl fmt::Debug for Running {
+impl fmt::Debug for DriverHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Running").finish_non_exhaustive()
     }

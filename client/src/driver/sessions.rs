@@ -12,14 +12,14 @@ use super::meta::Job;
 use super::thread::Driver;
 use crate::core::api::{Event, VolumeDescription};
 use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent};
-use crate::frontend::{self, Cause};
+use crate::frontend::{self, CloseCause};
 
 impl Driver {
     /// Builds a guest's identity from its `id`, or else from its `process`. `caller` describes a guest that has
     /// neither.
     pub(super) fn name_guest(&self, id: Option<&str>, process: Option<u32>, caller: impl Display) -> Guest {
         let seen = process.and_then(|process| Some((process, self.host.name_of(process)?)));
-        let (name, process, words) = match (id, seen) {
+        let (name, process, description) = match (id, seen) {
             (Some(id), _) => {
                 let shown: String = id.escape_debug().take(GUEST_ID_SHOWN_MAX).collect();
                 (GuestName::of_id(id), None, format!("guest `{shown}`"))
@@ -30,7 +30,7 @@ impl Driver {
         Guest {
             name,
             process,
-            words,
+            description,
             ..Guest::default()
         }
     }
@@ -68,38 +68,38 @@ impl Driver {
         }
     }
 
-    pub(super) fn tell_gate(&mut self, volume: VolumeId, event: GuestEvent) {
+    pub(super) fn notify_gate(&mut self, volume: VolumeId, event: GuestEvent) {
         self.core.handle(self.now, Event::Guest(volume, Box::new(event)));
     }
 
-    pub(super) fn do_for_gate(&mut self, volume: VolumeId, action: GuestAction) {
+    pub(super) fn apply_gate_action(&mut self, volume: VolumeId, action: GuestAction) {
         match action {
-            GuestAction::Claim(claim) => match self.ask(Job::Claim(volume, claim)) {
+            GuestAction::Claim(claim) => match self.enqueue_job(Job::Claim(volume, claim)) {
                 Ok(()) => self.claims += 1,
-                Err(error) => self.tell_gate(volume, GuestEvent::Ruled(Err(error))),
+                Err(error) => self.notify_gate(volume, GuestEvent::Ruling(Err(error))),
             },
-            GuestAction::Close(session) => self.tell_session(session, frontend::Event::Close(Cause::Outdated)),
-            GuestAction::HandedOver(session) => self.tell_session(session, frontend::Event::HandedOver),
-            GuestAction::Device(session, state) => self.tell_session(session, frontend::Event::Device(state)),
+            GuestAction::Close(session) => self.notify_session(session, frontend::Event::Close(CloseCause::Outdated)),
+            GuestAction::HandedOver(session) => self.notify_session(session, frontend::Event::HandedOver),
+            GuestAction::Device(session, state) => self.notify_session(session, frontend::Event::Device(state)),
             GuestAction::Watch(name, process) => self.watch(volume, name, process),
             GuestAction::Mark(name, process) => match self.host.mark(LocalGuest { volume, name, process }) {
-                Ok(()) => self.tell_gate(volume, GuestEvent::Marked(name)),
+                Ok(()) => self.notify_gate(volume, GuestEvent::Marked(name)),
                 Err(error) => tracing::warn!(%error, process, "can't mark a reader: it waits for the metadata servers"),
             },
             GuestAction::Unmark(name) => self.host.unmark(volume, name),
-            GuestAction::Warn(words) => tracing::warn!(volume = self.volumes.name_of_id(volume), "{words}"),
+            GuestAction::Warn(description) => tracing::warn!(volume = self.volumes.name_of_id(volume), "{description}"),
         }
     }
 
     fn watch(&mut self, volume: VolumeId, name: GuestName, process: u32) {
         self.host.watch(LocalGuest { volume, name, process });
-        self.look_at_processes(1);
+        self.check_processes(1);
     }
 
     /// Checks the next `count` watched guest processes, and notifies the gates of those that have exited.
-    pub(super) fn look_at_processes(&mut self, count: usize) {
+    pub(super) fn check_processes(&mut self, count: usize) {
         for guest in self.host.ended(count) {
-            self.tell_gate(guest.volume, GuestEvent::Ended(guest.name));
+            self.notify_gate(guest.volume, GuestEvent::Ended(guest.name));
         }
     }
 }

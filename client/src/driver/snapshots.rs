@@ -18,17 +18,17 @@ use crate::frontend::Tag;
 #[derive(Debug)]
 pub(super) struct BasesRequest {
     pub(super) disk: admin::SnapshotSelector,
-    pub(super) asker: (FrontendId, Tag),
+    pub(super) requester: (FrontendId, Tag),
     pub(super) timeout: Duration,
 }
 
 /// The state of reporting open snapshots to the metadata servers. Only one report is in flight at a time, so that
 /// reports are not reordered.
 #[derive(Default)]
-pub(super) struct Reading {
+pub(super) struct SnapshotReporter {
     reported: Vec<(VolumeId, Layer)>,
     next_at: Time,
-    is_under_way: bool,
+    is_in_flight: bool,
     /// Closed snapshots that await the next report. The close completes only after the report, so that the last user
     /// can then delete the snapshot at once.
     closed: Vec<VolumeHandle>,
@@ -38,32 +38,32 @@ pub(super) struct Reading {
 
 impl Driver {
     /// Sends a report if the set of open snapshots has changed, or the report interval has elapsed.
-    pub(super) fn report_reading(&mut self) {
-        if self.reading.is_under_way {
+    pub(super) fn report_open_snapshots(&mut self) {
+        if self.snapshot_reporter.is_in_flight {
             return;
         }
         let open = self.volumes.open_snapshots();
-        let reading = &mut self.reading;
+        let reading = &mut self.snapshot_reporter;
         if open == reading.reported && reading.closed.is_empty() && (open.is_empty() || self.now < reading.next_at) {
             return;
         }
         (reading.reported, reading.next_at) = (open.clone(), self.now + READING_INTERVAL);
-        (reading.is_under_way, reading.closed_in_report) = (true, std::mem::take(&mut reading.closed));
-        if self.ask(Job::Reading(open)).is_err() {
-            self.reading_reported();
+        (reading.is_in_flight, reading.closed_in_report) = (true, std::mem::take(&mut reading.closed));
+        if self.enqueue_job(Job::OpenSnapshots(open)).is_err() {
+            self.finish_snapshot_report();
         }
     }
 
-    pub(super) fn reading_reported(&mut self) {
-        self.reading.is_under_way = false;
-        for volume in std::mem::take(&mut self.reading.closed_in_report) {
+    pub(super) fn finish_snapshot_report(&mut self) {
+        self.snapshot_reporter.is_in_flight = false;
+        for volume in std::mem::take(&mut self.snapshot_reporter.closed_in_report) {
             self.volume_closed(volume);
         }
-        self.report_reading();
+        self.report_open_snapshots();
     }
 
     pub(super) fn snapshot_closed(&mut self, volume: VolumeHandle) {
-        self.reading.closed.push(volume);
-        self.report_reading();
+        self.snapshot_reporter.closed.push(volume);
+        self.report_open_snapshots();
     }
 }

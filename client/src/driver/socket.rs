@@ -24,9 +24,9 @@ pub enum ReadOutcome {
     /// This many bytes were read, filling the buffers. More data may be available.
     Bytes(usize),
     /// This many bytes were read, fewer than requested, so the socket is drained for now.
-    BytesThenNothing(usize),
+    Drained(usize),
     /// No data is available; the read would block.
-    Nothing,
+    WouldBlock,
     /// End of stream: the peer will send no more data.
     End,
 }
@@ -35,8 +35,8 @@ impl ReadOutcome {
     /// Returns the number of bytes read.
     pub fn count(self) -> usize {
         match self {
-            ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
-            ReadOutcome::Nothing | ReadOutcome::End => 0,
+            ReadOutcome::Bytes(count) | ReadOutcome::Drained(count) => count,
+            ReadOutcome::WouldBlock | ReadOutcome::End => 0,
         }
     }
 }
@@ -44,7 +44,7 @@ impl ReadOutcome {
 /// System call counters of a driver thread. They are plain integers, published to the metrics periodically, so that
 /// counting adds no cost to I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Calls {
+pub struct SyscallCounts {
     /// Number of `epoll_wait` calls.
     pub(super) epoll_wait: u64,
     /// Number of `readv` calls.
@@ -57,7 +57,12 @@ pub struct Calls {
 
 impl Stream {
     /// Reads into `first` and then `second` with one vectored read. At least one of them must be non-empty.
-    pub fn read_into(&mut self, first: &mut [u8], second: &mut [u8], calls: &mut Calls) -> io::Result<ReadOutcome> {
+    pub fn read_into(
+        &mut self,
+        first: &mut [u8],
+        second: &mut [u8],
+        calls: &mut SyscallCounts,
+    ) -> io::Result<ReadOutcome> {
         let room = first.len() + second.len();
         assert!(room > 0, "a read needs room");
         let mut slices = [IoSliceMut::new(first), IoSliceMut::new(second)];
@@ -75,8 +80,8 @@ impl Stream {
             return match result {
                 Ok(0) => Ok(ReadOutcome::End),
                 Ok(count) if count == room => Ok(ReadOutcome::Bytes(count)),
-                Ok(count) => Ok(ReadOutcome::BytesThenNothing(count)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReadOutcome::Nothing),
+                Ok(count) => Ok(ReadOutcome::Drained(count)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReadOutcome::WouldBlock),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => Err(error),
             };
@@ -84,7 +89,7 @@ impl Stream {
     }
 
     /// Writes from `outbox` until it is empty or the socket would block. Returns whether the socket is still writable.
-    pub fn write_from(&mut self, outbox: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
+    pub fn write_from(&mut self, outbox: &mut Outbox, calls: &mut SyscallCounts) -> io::Result<bool> {
         while !outbox.is_empty() {
             calls.writev += 1;
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -188,8 +193,8 @@ impl Readiness {
     pub fn after_read(&mut self, outcome: ReadOutcome) -> bool {
         self.readable = match outcome {
             ReadOutcome::Bytes(_) => true,
-            ReadOutcome::BytesThenNothing(_) => self.closed,
-            ReadOutcome::Nothing | ReadOutcome::End => false,
+            ReadOutcome::Drained(_) => self.closed,
+            ReadOutcome::WouldBlock | ReadOutcome::End => false,
         };
         self.readable
     }
@@ -208,7 +213,7 @@ mod tests {
         let (mine, mut peer) = UnixStream::pair().unwrap();
         let mut stream = Stream::Unix(mine);
         let mut outbox = Outbox::default();
-        let mut calls = Calls::default();
+        let mut calls = SyscallCounts::default();
         let mut poll = Poll::new().unwrap();
         let mut events = Events::with_capacity(8);
         let mut readiness = Readiness::default();
@@ -250,25 +255,25 @@ mod tests {
         let (mine, mut peer) = UnixStream::pair().unwrap();
         let mut stream = Stream::Unix(mine);
         let mut outbox = Outbox::default();
-        let mut calls = Calls::default();
+        let mut calls = SyscallCounts::default();
         assert!(stream.write_from(&mut outbox, &mut calls).unwrap());
-        assert_eq!(calls, Calls::default(), "nothing was to be written");
+        assert_eq!(calls, SyscallCounts::default(), "nothing was to be written");
         outbox.push(vec![1; 8].into());
         outbox.push(vec![2; 8].into());
         assert!(stream.write_from(&mut outbox, &mut calls).unwrap());
         peer.write_all(&[3; 8]).unwrap();
         let mut buf = [0; 16];
-        for outcome in [ReadOutcome::BytesThenNothing(8), ReadOutcome::Nothing] {
+        for outcome in [ReadOutcome::Drained(8), ReadOutcome::WouldBlock] {
             assert_eq!(stream.read_into(&mut buf, &mut [], &mut calls).unwrap(), outcome);
         }
         let epoll_wait = 0;
         let readv = 2;
         let writev = 1;
-        let expected = Calls {
+        let expected = SyscallCounts {
             epoll_wait,
             readv,
             writev,
-            ..Calls::default()
+            ..SyscallCounts::default()
         };
         assert_eq!(calls, expected);
     }

@@ -25,10 +25,10 @@ use tokio::sync::mpsc;
 
 use super::mailbox::{Command, Mailbox};
 use super::meta::Job;
-use super::{Core, DeviceLoad, Died, Ended, OpenError, Running, Settings, spawn};
+use super::{Core, DeviceLoad, DriverHandle, OpenError, Settings, ShutdownSummary, ThreadDied, spawn};
 use crate::core::api::{Action, ConnId, Event, MetaError, VolumeDescription, VolumeHandle};
 use crate::frontend::Frontend;
-use crate::volume::api::{AheadBytes, StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use crate::volume::api::{ReadAheadBytes, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 /// The identity used by the driver and by the mock devices in tests.
 pub static HOST: LazyLock<Identity> = LazyLock::new(|| {
@@ -42,7 +42,7 @@ pub const BOUND: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub struct Shared {
     /// Short descriptions of all events that the mock core has received.
-    pub told: Vec<String>,
+    pub events: Vec<String>,
     pub frames: Vec<(ConnId, Envelope)>,
     pub actions: VecDeque<Action>,
     pub handles: BTreeMap<VolumeHandle, VolumeId>,
@@ -101,7 +101,7 @@ impl Core for TestCore {
     fn handle(&mut self, _now: Time, event: Event) {
         let mut shared = self.0.lock().unwrap();
         shared.probes += usize::from(matches!(event, Event::Request { is_probe: true, .. }));
-        let told = match event {
+        let summary = match event {
             Event::OpenVolume { volume, description } => {
                 shared.handles.insert(volume, description.id);
                 format!("open {}", description.name)
@@ -116,34 +116,34 @@ impl Core for TestCore {
             Event::Request {
                 volume, op, request, ..
             } => {
-                let told = match &request {
+                let summary = match &request {
                     VolumeOp::Write { offset, data } => format!("write {offset}+{}", data.len()),
                     VolumeOp::Read { offset, length } => format!("read {offset}+{length}"),
                     other => format!("{other:?}"),
                 };
                 let result = shared.run(volume, request);
                 shared.held.push(Action::Reply { volume, op, result });
-                told
+                summary
             }
             Event::Connected { conn } => format!("connected {}", conn.0),
             Event::Disconnected { conn, refused } => format!("disconnected {} refused={refused}", conn.0),
             Event::Frame { conn, envelope } => {
-                let told = format!("frame {} {}", conn.0, envelope.message.name());
+                let summary = format!("frame {} {}", conn.0, envelope.message.name());
                 shared.frames.push((conn, envelope));
-                told
+                summary
             }
             Event::Rotated(_) | Event::RootRetires(_) => "rotated".to_string(),
             Event::Incarnation(_) => "incarnation".to_string(),
             Event::Revoked(_) => "revoked".to_string(),
             Event::Unlocked { .. } => "unlocked".to_string(),
             Event::Grown { size, .. } => format!("grown {}", size.0),
-            Event::Meta(answer) => format!("meta {}", answer.request.0),
+            Event::Meta(response) => format!("meta {}", response.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),
             Event::Task(task) => format!("task for {}", task.volume),
             Event::Digest(_) => "digest".to_string(),
             Event::Advice(advice) => format!("advice on {}", advice.len()),
         };
-        shared.told.push(told);
+        shared.events.push(summary);
     }
 
     fn handle_timeout(&mut self, _now: Time) {}
@@ -180,7 +180,7 @@ impl Core for TestCore {
         false
     }
 
-    fn is_over(&self, volume: VolumeHandle) -> bool {
+    fn has_ended(&self, volume: VolumeHandle) -> bool {
         self.0.lock().unwrap().fenced.contains(&volume)
     }
 
@@ -188,8 +188,8 @@ impl Core for TestCore {
         DeviceLoad::default()
     }
 
-    fn take_ahead_bytes(&mut self) -> AheadBytes {
-        AheadBytes::default()
+    fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes {
+        ReadAheadBytes::default()
     }
 
     fn take_throttled(&mut self) -> u64 {
@@ -233,7 +233,7 @@ pub struct Rig {
     pub cores: Vec<Arc<Mutex<Shared>>>,
     pub shared: Arc<Mutex<Shared>>,
     mailbox: Arc<Mailbox>,
-    pub running: Option<Running>,
+    pub running: Option<DriverHandle>,
 }
 
 impl Rig {
@@ -241,13 +241,13 @@ impl Rig {
         let cores: Vec<Arc<Mutex<Shared>>> = (0..settings.threads.max(1)).map(|_| Arc::default()).collect();
         let shared = cores[cores.len() - 1].clone();
         let test_cores = cores.iter().cloned().map(TestCore).collect();
-        let (running, questions) = spawn(test_cores, identity.clone(), settings, frontends).unwrap();
-        let mailbox = questions[cores.len() - 1].mailbox.clone();
-        for of_thread in questions {
+        let (running, endpoints) = spawn(test_cores, identity.clone(), settings, frontends).unwrap();
+        let mailbox = endpoints[cores.len() - 1].mailbox.clone();
+        for of_thread in endpoints {
             for jobs in of_thread.jobs {
                 let mailbox = of_thread.mailbox.clone();
                 let meta = shared.clone();
-                std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
+                std::thread::spawn(move || mock_meta(jobs, &mailbox, &meta));
             }
         }
         Rig {
@@ -278,16 +278,16 @@ impl Rig {
         self.change(|shared| shared.actions.push_back(action));
     }
 
-    pub fn wait_told(&self, what: &str) {
-        wait(what, || self.shared().told.iter().any(|told| told == what));
+    pub fn wait_for_event(&self, what: &str) {
+        wait(what, || self.shared().events.iter().any(|summary| summary == what));
     }
 
     pub fn count(&self, what: &str) -> usize {
-        self.shared().told.iter().filter(|told| *told == what).count()
+        self.shared().events.iter().filter(|summary| *summary == what).count()
     }
 
     /// Shuts the driver down on another thread, so that the test can continue meanwhile.
-    pub fn shut_down(&mut self) -> std::thread::JoinHandle<Result<Ended, Died>> {
+    pub fn shut_down(&mut self) -> std::thread::JoinHandle<Result<ShutdownSummary, ThreadDied>> {
         let running = self.running.take().unwrap();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -296,19 +296,22 @@ impl Rig {
     }
 }
 
-fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Shared>) {
+fn mock_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Shared>) {
     while let Some(job) = jobs.blocking_recv() {
         let down = shared.lock().unwrap().meta_down;
         let unreachable = || MetaError::Unreachable("they sleep".to_string());
         let command = match job {
             Job::Describe { ticket, name, .. } => {
                 let known = description(&name).ok_or(OpenError::NotFound(name));
-                let answer = if down { Err(unreachable().into()) } else { known };
-                Command::Described { ticket, answer }
+                let response = if down { Err(unreachable().into()) } else { known };
+                Command::Described {
+                    ticket,
+                    result: response,
+                }
             }
             Job::Catalogue { ticket } => Command::Catalogue {
                 ticket,
-                answer: if down {
+                result: if down {
                     Err(unreachable())
                 } else {
                     Ok(vec![

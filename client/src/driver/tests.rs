@@ -15,7 +15,7 @@ use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::{Empty, Envelope, Message, Purpose};
 use cairn_proto::units::{BlockRange, ByteSize};
-use cairn_wire::local::listen_beside;
+use cairn_wire::local::listen_local;
 
 use super::testing::{BOUND, HOST, Rig, SIZE, wait};
 use super::*;
@@ -55,7 +55,7 @@ fn write(blocks: u32) -> Message {
         version: Version::new(generation, Seq::new(1).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
-        puts_back: false,
+        is_undo: false,
     })
 }
 
@@ -83,7 +83,7 @@ fn frames_go_to_every_device_and_come_back() {
             &[dead.clone(), node.local_addr().unwrap().to_string()],
         ));
         streams.push(tls::accept(node));
-        world.wait_told(&format!("connected {conn}"));
+        world.wait_for_event(&format!("connected {conn}"));
     }
     let write = write(256);
     let to = vec![ConnId(0), ConnId(1)];
@@ -125,11 +125,11 @@ fn frames_go_to_every_device_and_come_back() {
         std::io::ErrorKind::UnexpectedEof
     );
     streams.pop();
-    world.wait_told("disconnected 1 refused=false");
+    world.wait_for_event("disconnected 1 refused=false");
     // It is reached again, a moment later.
     world.act(connect_action(7, &[nodes[1].local_addr().unwrap().to_string()]));
     let _again = tls::accept(&nodes[1]);
-    world.wait_told("connected 7");
+    world.wait_for_event("connected 7");
     assert_eq!(world.count("disconnected 0 refused=false"), 0);
 }
 
@@ -138,9 +138,9 @@ fn a_device_on_this_machine_is_reached_over_its_unix_socket() {
     let world = start();
     let node = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = node.local_addr().unwrap();
-    let local = listen_beside(address).unwrap();
+    let local = listen_local(address).unwrap();
     world.act(connect_action(1, &[address.to_string()]));
-    world.wait_told("connected 1");
+    world.wait_for_event("connected 1");
     local.set_nonblocking(true).unwrap();
     let mut stream = local.accept().expect("it has come over the Unix socket").0;
     stream.set_nonblocking(false).unwrap();
@@ -163,7 +163,7 @@ fn a_device_on_this_machine_is_reached_over_its_unix_socket() {
     }
     wait("all frames", || world.shared().frames.len() == 8);
     drop(stream);
-    world.wait_told("disconnected 1 refused=false");
+    world.wait_for_event("disconnected 1 refused=false");
     node.set_nonblocking(true).unwrap();
     assert!(node.accept().is_err(), "nobody came over TCP");
 }
@@ -173,14 +173,14 @@ fn a_refused_connection_is_told_at_once_and_garbage_ends_one() {
     let world = start();
     let dead = cairn_testkit::addresses::unused().to_string();
     world.act(connect_action(1, &[dead]));
-    world.wait_told("disconnected 1 refused=true");
+    world.wait_for_event("disconnected 1 refused=true");
     world.act(connect_action(2, &["no-such-host.invalid:1".to_string()]));
-    world.wait_told("disconnected 2 refused=true");
+    world.wait_for_event("disconnected 2 refused=true");
 
     let node = TcpListener::bind("127.0.0.1:0").unwrap();
     world.act(connect_action(3, &[node.local_addr().unwrap().to_string()]));
     let mut stream = tls::accept(&node);
-    world.wait_told("connected 3");
+    world.wait_for_event("connected 3");
     stream.write_all(&[0x5a; 100]).unwrap();
-    world.wait_told("disconnected 3 refused=false");
+    world.wait_for_event("disconnected 3 refused=false");
 }

@@ -1,7 +1,7 @@
 //! The driver thread's event loop: handles socket events, commands from other threads and timers, and executes the
 //! core's actions.
 
-mod ending;
+mod graceful_shutdown;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -24,15 +24,15 @@ use super::host::Host;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, WATCHED_PER_CHECK};
 use super::load::Load;
-use super::mailbox::{Command, RepairEnded};
-use super::meta::{Asked, Job, OpenError};
-use super::metrics::{Kind, Metrics};
+use super::mailbox::{Command, RepairOutcome};
+use super::meta::{Job, JobSenders, OpenError};
+use super::metrics::{Metrics, OpKind};
 use super::nodes::{Link, Target};
 use super::peers::Peers;
-use super::snapshots::Reading;
-use super::socket::Calls;
+use super::snapshots::SnapshotReporter;
+use super::socket::SyscallCounts;
 use super::volumes::{User, Volumes};
-use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
+use crate::core::api::{Action, ConnId, Event, MetaError, MetaResponse, Notice, VolumeDescription, VolumeHandle};
 use crate::fencing::api::{GuestEvent, SessionId};
 use crate::frontend::{self, Tag};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
@@ -44,7 +44,7 @@ pub(super) const FILE_SHIFT: u32 = 24;
 
 /// Summary of the work that a shutdown left unfinished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Ended {
+pub struct ShutdownSummary {
     /// Number of operations abandoned because they did not finish in time.
     pub unfinished: usize,
     /// Number of volumes whose attachment could not be released in time.
@@ -57,16 +57,16 @@ pub(super) enum Source {
 }
 
 /// A volume that is open for repair, with the channel that receives the outcome.
-struct Repairing {
+struct ActiveRepair {
     name: String,
-    ended: RepairEnded,
-    reply: oneshot::Sender<RepairEnded>,
+    outcome: RepairOutcome,
+    reply: oneshot::Sender<RepairOutcome>,
 }
 
-struct Pending {
+struct PendingOp {
     volume: VolumeHandle,
     origin: (FrontendId, Tag),
-    kind: Kind,
+    kind: OpKind,
     bytes: u64,
     since: Time,
 }
@@ -107,21 +107,21 @@ pub(super) struct Driver {
     pub(super) fan_out: Option<FanOut>,
     pub(super) volumes: Volumes,
     /// Volumes that are open for repair rather than for a guest.
-    repairing: BTreeMap<VolumeHandle, Repairing>,
+    repairing: BTreeMap<VolumeHandle, ActiveRepair>,
     pub(super) tickets: Slab<MetaTicket>,
     pub(super) phase: Phase,
     pub(super) metrics: Metrics,
-    pub(super) calls: Calls,
+    pub(super) calls: SyscallCounts,
     pub(super) busy_poll: BusyPoll,
     pub(super) load: Load,
     /// Total payload bytes buffered by this thread's frontends.
     pub(super) guest_bytes: u64,
     /// Number of warnings about peers in the current rate-limit period, and the end of that period.
     pub(super) warnings: (u32, Time),
-    pub(super) reading: Reading,
+    pub(super) snapshot_reporter: SnapshotReporter,
     pub(super) peers: Peers,
-    asked: Asked,
-    pending: Slab<Pending>,
+    job_senders: JobSenders,
+    pending: Slab<PendingOp>,
     unfinished: usize,
     /// Time of the next periodic check of deadlines.
     pub(super) next_check: Time,
@@ -140,7 +140,7 @@ impl Driver {
         identity: cairn_trust::Identity,
         poll: Poll,
         peers: Peers,
-        asked: Asked,
+        job_senders: JobSenders,
         busy_poll: Duration,
         host: Host,
     ) -> Driver {
@@ -166,13 +166,13 @@ impl Driver {
             tickets: Slab::new(),
             phase: Phase::Running,
             metrics: Metrics::new(peers.own),
-            calls: Calls::default(),
+            calls: SyscallCounts::default(),
             busy_poll: BusyPoll::up_to(busy_poll),
             load: Load::new(clock::now()),
             guest_bytes: 0,
             warnings: (0, Time::ZERO),
-            reading: Reading::default(),
-            asked,
+            snapshot_reporter: SnapshotReporter::default(),
+            job_senders,
             pending: Slab::new(),
             unfinished: 0,
             next_check: Time::ZERO,
@@ -185,9 +185,9 @@ impl Driver {
     }
 
     /// Runs the event loop until a requested shutdown is complete.
-    pub(super) fn run(mut self) -> io::Result<Ended> {
+    pub(super) fn run(mut self) -> io::Result<ShutdownSummary> {
         let mut events = Events::with_capacity(EVENTS_MAX);
-        let pulse = cairn_wire::pulse::Pulse::vital();
+        let pulse = cairn_wire::liveness::ThreadLiveness::register_essential();
         loop {
             let turn_began = std::mem::replace(&mut self.now, clock::now());
             self.metrics.busy += self.now.saturating_since(turn_began);
@@ -212,7 +212,7 @@ impl Driver {
                 self.serve(key);
             }
             self.settle();
-            if let Some(ended) = self.ended() {
+            if let Some(ended) = self.advance_shutdown() {
                 return Ok(ended);
             }
         }
@@ -223,29 +223,29 @@ impl Driver {
         self.poll_frontends();
         let sleep = self.sleep();
         if sleep.is_zero() {
-            return self.look(events, sleep);
+            return self.poll_events(events, sleep);
         }
         events.clear();
         let began = self.now;
         let mut busy_poll = self.busy_poll;
         let window = busy_poll.window(began, self.pending.len());
-        busy_poll.look(began, window, || {
+        busy_poll.poll(began, window, || {
             if self.poll_frontends() {
                 return Ok(true);
             }
-            self.look(events, Duration::ZERO)?;
+            self.poll_events(events, Duration::ZERO)?;
             Ok(!events.is_empty())
         })?;
-        if events.is_empty() && self.ready.is_empty() && !self.rest_frontends() {
-            self.look(events, sleep)?;
+        if events.is_empty() && self.ready.is_empty() && !self.stop_polling() {
+            self.poll_events(events, sleep)?;
         }
-        busy_poll.waited(clock::now().saturating_since(began));
+        busy_poll.record_wait(clock::now().saturating_since(began));
         self.busy_poll = busy_poll;
         Ok(())
     }
 
     /// Calls `epoll_wait` with the timeout `sleep`.
-    fn look(&mut self, events: &mut Events, sleep: Duration) -> io::Result<()> {
+    fn poll_events(&mut self, events: &mut Events, sleep: Duration) -> io::Result<()> {
         self.calls.epoll_wait += 1;
         match self.poll.poll(events, Some(sleep)) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
@@ -275,7 +275,7 @@ impl Driver {
         let key = token % (1 << FILE_SHIFT) - 1;
         let file = (token >> FILE_SHIFT).checked_sub(1);
         let is_due = match self.sources.get_mut(key) {
-            Some(Some(Source::Frontend(entry))) => entry.note(file, event),
+            Some(Some(Source::Frontend(entry))) => entry.record_event(file, event),
             Some(Some(Source::Node(link))) => {
                 link.readiness.note(event);
                 !std::mem::replace(&mut link.readiness.queued, true)
@@ -291,7 +291,7 @@ impl Driver {
     fn serve(&mut self, key: usize) {
         match self.sources.get_mut(key).and_then(Option::take) {
             None => {}
-            Some(Source::Frontend(entry)) => self.give_turn(entry),
+            Some(Source::Frontend(entry)) => self.run_frontend(entry),
             Some(Source::Node(mut link)) => {
                 link.readiness.queued = false;
                 self.with_link(key, link);
@@ -306,7 +306,7 @@ impl Driver {
                 self.act(action);
             }
             if let Some(key) = self.resumed.pop_first() {
-                self.tell_at(key, frontend::Event::Resume);
+                self.notify_at(key, frontend::Event::Resume);
                 continue;
             }
             if self.unsent.is_empty() {
@@ -345,31 +345,31 @@ impl Driver {
             Action::Meta(request) => {
                 let id = request.request;
                 let draft = self.volumes.draft_of(request.volume);
-                let wanted = self.volumes.want(&request);
-                if let Err(error) = self.ask(Job::Core(request, draft, wanted)) {
+                let wanted = self.volumes.cancel_token(&request);
+                if let Err(error) = self.enqueue_job(Job::Core(request, draft, wanted)) {
                     let result = Err(error);
                     self.core
-                        .handle(self.now, Event::Meta(MetaAnswer { request: id, result }));
+                        .handle(self.now, Event::Meta(MetaResponse { request: id, result }));
                 }
             }
             // If the queue is full, drop the report; the next one follows soon.
-            Action::Report(reports) => drop(self.ask(Job::Report(reports))),
-            Action::Digest(sum) => drop(self.ask(Job::Digest(sum))),
-            Action::Waits(waits) => drop(self.ask(Job::Waits(waits))),
+            Action::Report(reports) => drop(self.enqueue_job(Job::Report(reports))),
+            Action::Digest(sum) => drop(self.enqueue_job(Job::Digest(sum))),
+            Action::Waits(waits) => drop(self.enqueue_job(Job::Waits(waits))),
             // If the queue is full, drop the response; the leader resends its task.
-            Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
+            Action::TaskResponse(response) => drop(self.enqueue_job(Job::TaskResponse(response))),
             Action::Incarnation(card) => {
                 let identity = &self.keyring.identity;
                 if card.is_valid(&identity.roots(), identity.cluster()) {
                     // If the queue is full, drop the card; another device or a metadata server presents it again.
-                    drop(self.ask(Job::Follow(card)));
+                    drop(self.enqueue_job(Job::AdoptIncarnation(card)));
                 }
             }
-            Action::Guest(volume, action) => self.do_for_gate(volume, *action),
+            Action::Guest(volume, action) => self.apply_gate_action(volume, *action),
             Action::Closed { volume } if self.volumes.is_snapshot(volume) => self.snapshot_closed(volume),
             Action::Closed { volume } => self.volume_closed(volume),
             Action::Notice { volume, notice } => self.notice(volume, &notice),
-            Action::DeviceNotice { device, words } => tracing::info!(%device, "{words}"),
+            Action::DeviceNotice { device, message } => tracing::info!(%device, "{message}"),
         }
     }
 
@@ -379,21 +379,21 @@ impl Driver {
         if let Some(repairing) = self.repairing.get_mut(&volume) {
             name = &repairing.name;
             if let Notice::Attached(generation) = notice {
-                repairing.ended.granted = Some(*generation);
+                repairing.outcome.granted = Some(*generation);
             }
         }
         tracing::info!(volume = name, "{notice}");
     }
 
-    fn repair(&mut self, description: VolumeDescription, reply: oneshot::Sender<RepairEnded>) {
+    fn repair(&mut self, description: VolumeDescription, reply: oneshot::Sender<RepairOutcome>) {
         if self.phase != Phase::Running || self.repairing.len() >= REPAIRING_MAX {
-            let _ = reply.send(RepairEnded { granted: None });
+            let _ = reply.send(RepairOutcome { granted: None });
             return;
         }
         let volume = self.volumes.next_handle();
-        let repairing = Repairing {
+        let repairing = ActiveRepair {
             name: description.name.clone(),
-            ended: RepairEnded { granted: None },
+            outcome: RepairOutcome { granted: None },
             reply,
         };
         self.repairing.insert(volume, repairing);
@@ -401,42 +401,48 @@ impl Driver {
     }
 
     /// Enqueues `job` for the tokio runtime. Fails if its queue is full or closed.
-    pub(super) fn ask(&mut self, job: Job) -> Result<(), MetaError> {
+    pub(super) fn enqueue_job(&mut self, job: Job) -> Result<(), MetaError> {
         self.metrics.meta_calls.increment(1);
-        self.asked.put(job)
+        self.job_senders.put(job)
     }
 
     fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Described { ticket, answer } => self.described(ticket, answer),
-            Command::Catalogue { ticket, answer } => {
+            Command::Described {
+                ticket,
+                result: response,
+            } => self.handle_description(ticket, response),
+            Command::Catalogue {
+                ticket,
+                result: response,
+            } => {
                 let from = self.tickets.remove(ticket).from;
-                self.tell(from, frontend::Event::Listed(answer));
+                self.notify(from, frontend::Event::Listed(response));
             }
-            Command::Meta(answer) => {
+            Command::Meta(response) => {
                 // The response may name a rotated key that the core does not know yet.
                 self.follow_identity();
-                self.core.handle(self.now, Event::Meta(answer));
+                self.core.handle(self.now, Event::Meta(response));
             }
-            Command::MetaWithKey(answer, volume, key) => {
+            Command::MetaWithKey(response, volume, key) => {
                 self.volumes.unlock(volume, &key);
                 self.core.handle(self.now, Event::Unlocked { volume, key });
-                self.handle_command(Command::Meta(answer));
+                self.handle_command(Command::Meta(response));
             }
-            Command::Ruled(volume, ruling) => {
+            Command::Ruling(volume, ruling) => {
                 self.claims -= 1;
-                self.tell_gate(volume, GuestEvent::Ruled(ruling));
+                self.notify_gate(volume, GuestEvent::Ruling(ruling));
             }
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
-            Command::Bases((id, tag), answer) => self.tell(id, frontend::Event::Bases(tag, answer)),
-            Command::ReadingReported => self.reading_reported(),
+            Command::Bases((id, tag), response) => self.notify(id, frontend::Event::Bases(tag, response)),
+            Command::OpenSnapshotsReported => self.finish_snapshot_report(),
             Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
             Command::Digest(sum) => self.core.handle(self.now, Event::Digest(sum)),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
             Command::Tasks(tasks, _taken) => tasks
                 .into_iter()
                 .for_each(|task| self.core.handle(self.now, Event::Task(task))),
-            Command::Answered => {}
+            Command::TaskResponseSent => {}
             Command::LoadInterval(interval) => self.load.interval = interval,
             Command::Repair { description, reply } => self.repair(description, reply),
             Command::Add(frontend) if self.phase == Phase::Running => {
@@ -446,8 +452,8 @@ impl Driver {
             }
             Command::Add(_) => {}
             Command::Moved(entry) => self.take_over(entry),
-            Command::Tell(id, event) => self.tell(id, event),
-            Command::GuestEnded(volume, name) => self.tell_gate(volume, GuestEvent::Ended(name)),
+            Command::Notify(id, event) => self.notify(id, event),
+            Command::GuestEnded(volume, name) => self.notify_gate(volume, GuestEvent::Ended(name)),
             Command::Shutdown => self.shut_down(),
         }
     }
@@ -460,9 +466,9 @@ impl Driver {
         is_probe: bool,
         origin: (FrontendId, Tag),
     ) {
-        let (kind, bytes) = Kind::of(&request);
+        let (kind, bytes) = OpKind::of(&request);
         let since = self.now;
-        let op = OpId(self.pending.insert(Pending {
+        let op = OpId(self.pending.insert(PendingOp {
             volume,
             origin,
             kind,
@@ -494,7 +500,7 @@ impl Driver {
             Ok(_) => metrics.bytes.increment(pending.bytes),
             Err(_) => metrics.errors.increment(1),
         }
-        self.load.ended(pending.volume, pending.kind, pending.bytes, took);
+        self.load.record(pending.volume, pending.kind, pending.bytes, took);
         let done = result.is_ok().then_some(pending.bytes);
         self.metrics.by_volume.ended(pending.volume, pending.kind, done, took);
         let (id, tag) = pending.origin;
@@ -506,13 +512,13 @@ impl Driver {
 
     /// Adds `user` to the volume's users, opening the volume if it is the first.
     pub(super) fn enter(&mut self, user: User, description: &VolumeDescription) -> Result<(), OpenError> {
-        let is_over = |volume| self.core.is_over(volume);
+        let is_over = |volume| self.core.has_ended(volume);
         for event in self.volumes.enter(user, description, is_over)? {
             self.metrics.by_volume.follow(&event);
             self.core.handle(self.now, event);
         }
         self.metrics.open_volumes(self.volumes.len());
-        self.report_reading();
+        self.report_open_snapshots();
         Ok(())
     }
 
@@ -527,7 +533,7 @@ impl Driver {
 
     pub(super) fn volume_closed(&mut self, volume: VolumeHandle) {
         if let Some(repairing) = self.repairing.remove(&volume) {
-            let _ = repairing.reply.send(repairing.ended);
+            let _ = repairing.reply.send(repairing.outcome);
             return;
         }
         self.metrics.by_volume.closed(volume);
@@ -543,7 +549,7 @@ impl Driver {
 
     fn check_deadlines(&mut self) {
         self.follow_identity();
-        self.look_at_processes(WATCHED_PER_CHECK);
+        self.check_processes(WATCHED_PER_CHECK);
         let keys: Vec<usize> = self.sources.iter().map(|(key, _)| key).collect();
         for key in keys {
             match &self.sources[key] {
@@ -553,18 +559,18 @@ impl Driver {
                     }
                 }
                 Some(Source::Node(link)) => {
-                    let held = link.held_until().unwrap_or(Time::MAX);
+                    let held = link.delayed_until().unwrap_or(Time::MAX);
                     self.next_check = self.next_check.min(held);
                 }
                 _ => {}
             }
         }
         // Otherwise a thread that never sleeps would busy-poll idle guests forever.
-        self.rest_frontends();
-        self.tell_all(|| frontend::Event::Tick);
+        self.stop_polling();
+        self.notify_all(|| frontend::Event::Tick);
         self.report_load(self.metrics.busy);
-        self.report_reading();
-        self.metrics.read_ahead(self.core.take_ahead_bytes());
+        self.report_open_snapshots();
+        self.metrics.read_ahead(self.core.take_read_ahead_bytes());
         self.metrics.throttled.increment(self.core.take_throttled());
         self.metrics.written_back(self.core.take_written_back_blocks());
         self.metrics.publish();

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
-use cairn_crypt::{Owner, VolumeKey};
+use cairn_crypt::{KeyOwner, VolumeKey};
 use cairn_proto::ids::{ClientId, ClusterId, Generation, VolumeId};
 
 use super::meta::{OpenError, failed};
 use crate::core::api::{MetaError, MetaReply, VolumeDescription};
 use crate::keys::limits::STORE_TRIES;
-use crate::keys::{Keeper, Keks, by_id, get_volume};
+use crate::keys::{Keks, KeyWrapper, by_id, get_volume};
 use crate::volume::crypt::{Draft, Encryption, StoredKey};
 
 /// The metadata client, key-encryption keys and ids needed to obtain the keys of encrypted volumes.
@@ -28,7 +28,7 @@ impl Unlocker<'_> {
         let Encryption::Locked(stored) = &volume.encryption else {
             return Ok(volume);
         };
-        let keeper = self.keeper(volume.id, &volume.name);
+        let keeper = self.key_wrapper(volume.id, &volume.name);
         volume.encryption = match stored.wrapped.is_empty() {
             true => Encryption::Drafted(Arc::new(keeper.draft(&stored.kek).await.map_err(unavailable)?)),
             false => Encryption::Unlocked(keeper.open(stored).await.map_err(unavailable)?),
@@ -59,7 +59,7 @@ impl Unlocker<'_> {
     async fn granted(&self, id: VolumeId, draft: Arc<Draft>, generation: Generation) -> Result<VolumeKey, MetaError> {
         let key = self.commit(id, draft, generation).await;
         if matches!(key, Err(MetaError::KeyUnavailable(_) | MetaError::Refused(_))) {
-            self.give_back(id, generation).await;
+            self.release(id, generation).await;
         }
         key
     }
@@ -98,7 +98,12 @@ impl Unlocker<'_> {
             }
             // An operator has selected another KEK since the volume was opened.
             let kek = volume.key.unwrap_or_default().kek;
-            draft = Arc::new(self.keeper(id, &volume.name).draft(&kek).await.map_err(unavailable)?);
+            draft = Arc::new(
+                self.key_wrapper(id, &volume.name)
+                    .draft(&kek)
+                    .await
+                    .map_err(unavailable)?,
+            );
         }
         Err(MetaError::Unreachable(
             "the volume has changed while its key was stored".to_string(),
@@ -110,7 +115,7 @@ impl Unlocker<'_> {
         let Some(stored) = volume.key.clone().filter(|key| !key.wrapped.is_empty()) else {
             return Ok(None);
         };
-        let keeper = self.keeper(VolumeId(volume.id), &volume.name);
+        let keeper = self.key_wrapper(VolumeId(volume.id), &volume.name);
         keeper
             .open(&StoredKey::from(stored))
             .await
@@ -120,7 +125,7 @@ impl Unlocker<'_> {
 
     /// Releases an attachment that was never passed to the core. If that fails, the metadata servers treat this client
     /// as a holder that has died.
-    async fn give_back(&self, id: VolumeId, generation: Generation) {
+    async fn release(&self, id: VolumeId, generation: Generation) {
         let request = internal::DetachRequest {
             told_revision: None,
             next_write: None,
@@ -132,9 +137,9 @@ impl Unlocker<'_> {
         let _ = self.meta.detach(request).await;
     }
 
-    fn keeper<'a>(&'a self, volume: VolumeId, name: &'a str) -> Keeper<'a> {
+    fn key_wrapper<'a>(&'a self, volume: VolumeId, name: &'a str) -> KeyWrapper<'a> {
         let cluster = self.cluster;
-        self.keys.keeper(Owner { cluster, volume }, name)
+        self.keys.key_wrapper(KeyOwner { cluster, volume }, name)
     }
 }
 

@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cairn_proto::collections::Map;
-use cairn_wire::histogram::Seconds;
+use cairn_wire::histogram::DurationHistogram;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::limits::NAMED_VOLUMES_MAX;
-use super::metrics::{Kind, OTHERS};
+use super::metrics::{OTHERS, OpKind};
 use crate::core::api::{Event, VolumeHandle};
 
 /// Number of volumes that have their own metric series, across all threads.
@@ -27,7 +27,7 @@ struct Meters {
 }
 
 struct OpMeters {
-    seconds: Seconds,
+    seconds: DurationHistogram,
     unpublished_bytes: u64,
     bytes: Counter,
     errors: Counter,
@@ -70,7 +70,7 @@ impl VolumeMetrics {
         let ops = ["read", "write"].map(|op| {
             let labels = vec![name.clone(), Label::new("op", op)];
             OpMeters {
-                seconds: Seconds::coarse("cairn_volume_operation_seconds", labels.clone()),
+                seconds: DurationHistogram::coarse("cairn_volume_operation_seconds", labels.clone()),
                 unpublished_bytes: 0,
                 bytes: counter!("cairn_volume_bytes_total", labels.clone()),
                 errors: counter!("cairn_volume_errors_total", labels),
@@ -95,9 +95,9 @@ impl VolumeMetrics {
 
     /// Records a completed operation. `bytes` is `None` if it failed.
     #[inline]
-    pub(super) fn ended(&mut self, volume: VolumeHandle, kind: Kind, bytes: Option<u64>, took: Duration) {
-        if let (Kind::Read | Kind::Write, Some(meters)) = (kind, self.0.get_mut(&volume)) {
-            let op = &mut meters.ops[usize::from(kind == Kind::Write)];
+    pub(super) fn ended(&mut self, volume: VolumeHandle, kind: OpKind, bytes: Option<u64>, took: Duration) {
+        if let (OpKind::Read | OpKind::Write, Some(meters)) = (kind, self.0.get_mut(&volume)) {
+            let op = &mut meters.ops[usize::from(kind == OpKind::Write)];
             op.seconds.record(took);
             match bytes {
                 Some(bytes) => op.unpublished_bytes += bytes,

@@ -32,8 +32,8 @@ struct Entry {
     /// Whether the volume is being closed. Users that arrive meanwhile wait until it is reopened.
     closing: bool,
     leaving: Vec<oneshot::Sender<()>>,
-    /// Token for the latest attach request. Dropping it cancels the request; see [`Wanted`].
-    question: Option<Arc<()>>,
+    /// Token for the latest attach request. Dropping it cancels the request; see [`CancelToken`].
+    attach_token: Option<Arc<()>>,
 }
 
 impl Entry {
@@ -44,18 +44,18 @@ impl Entry {
             users: BTreeSet::new(),
             closing: false,
             leaving: Vec::new(),
-            question: None,
+            attach_token: None,
         }
     }
 }
 
 /// A cancellation token that tells the task executing an attach request whether the volume still needs it.
 #[derive(Debug, Default)]
-pub(super) struct Wanted(Option<Weak<()>>);
+pub(super) struct CancelToken(Option<Weak<()>>);
 
-impl Wanted {
-    pub(super) fn is_withdrawn(&self) -> bool {
-        self.0.as_ref().is_some_and(|question| question.strong_count() == 0)
+impl CancelToken {
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.0.as_ref().is_some_and(|token| token.strong_count() == 0)
     }
 }
 
@@ -132,12 +132,12 @@ impl Volumes {
 
     /// Returns the cancellation token for a metadata request. A request that may fence a guest (`MetaCall::may_fence`)
     /// cancels the volume's previous such request.
-    pub(super) fn want(&mut self, request: &MetaRequest) -> Wanted {
-        if !request.question.may_fence() {
-            return Wanted::default();
+    pub(super) fn cancel_token(&mut self, request: &MetaRequest) -> CancelToken {
+        if !request.call.may_fence() {
+            return CancelToken::default();
         }
         let entry = self.entries.iter_mut().find(|(_, it)| it.handle == request.volume);
-        Wanted(entry.map(|(_, entry)| Arc::downgrade(entry.question.insert(Arc::default()))))
+        CancelToken(entry.map(|(_, entry)| Arc::downgrade(entry.attach_token.insert(Arc::default()))))
     }
 
     /// Replaces a volume's draft key with the key that the metadata servers have committed.
@@ -218,7 +218,7 @@ impl Volumes {
         entry.users.remove(&user);
         let close = entry.users.is_empty() && !entry.closing;
         entry.closing |= close;
-        entry.question.take_if(|_| close);
+        entry.attach_token.take_if(|_| close);
         let volume = entry.handle;
         Some((key, close.then_some(Event::CloseVolume { volume })))
     }
@@ -250,7 +250,7 @@ impl Volumes {
         }
         self.last_handle += 1;
         entry.handle = VolumeHandle(self.last_handle);
-        (entry.closing, entry.question) = (false, None);
+        (entry.closing, entry.attach_token) = (false, None);
         let description = entry.description.clone();
         let volume = entry.handle;
         let mut event = Some(Event::OpenVolume { volume, description });

@@ -22,12 +22,12 @@ pub enum ClaimMode {
     /// An administrative command that writes. It takes the disk only if no guest is using it (D3).
     Command,
     /// A block device of the host. It claims the disk immediately, and keeps the volume attached (D7, D8).
-    Device(Plug),
+    Device(PlugPolicy),
 }
 
 /// The policy by which a host block device obtains its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Plug {
+pub enum PlugPolicy {
     /// A new device. It never takes the disk from a live guest (D7), but may read alongside another instance of the
     /// same VM during migration (D8).
     New,
@@ -85,7 +85,7 @@ pub struct Arrival {
 
 /// The access state of a session that is handed from one process of an export to its successor (D9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Carried {
+pub struct TakeoverState {
     /// Whether all operations of the session fail.
     pub is_refused: bool,
     /// Whether the session owns the disk, as far as the old process knows.
@@ -96,7 +96,7 @@ pub struct Carried {
 
 /// The access to the disk that an operation requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Need {
+pub enum RequiredAccess {
     /// No access rights are needed: the operation is a flush, or a probe (a read without an attachment).
     Nothing,
     /// The operation needs the right to read.
@@ -105,13 +105,15 @@ pub enum Need {
     Write,
 }
 
-impl Need {
+impl RequiredAccess {
     /// Returns the access that `op` requires.
-    pub fn of(op: &VolumeOp, is_probe: bool) -> Need {
+    pub fn of(op: &VolumeOp, is_probe: bool) -> RequiredAccess {
         match op {
-            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => Need::Write,
-            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } if !is_probe => Need::Read,
-            _ => Need::Nothing,
+            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => RequiredAccess::Write,
+            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } if !is_probe => {
+                RequiredAccess::Read
+            }
+            _ => RequiredAccess::Nothing,
         }
     }
 }
@@ -122,15 +124,15 @@ pub enum GuestEvent {
     /// A guest session has begun.
     Arrived(SessionId, Arrival),
     /// The session that has just arrived was handed over by the export's previous process.
-    CarriedIn(SessionId, Carried),
+    TransferredIn(SessionId, TakeoverState),
     /// The session was handed over to the export's next process.
-    CarriedOut(SessionId),
+    TransferredOut(SessionId),
     /// A guest session has ended.
     Left {
         /// The session that has ended.
         session: SessionId,
         /// Whether the guest ended the session deliberately, giving up the disk (D2).
-        said_goodbye: bool,
+        clean_exit: bool,
     },
     /// A session has ended after its guest stopped all its vhost-user rings (D6).
     Stopped {
@@ -145,7 +147,7 @@ pub enum GuestEvent {
     /// The process of the guest with this name has exited.
     Ended(GuestName),
     /// The metadata servers' response to a [`GuestAction::Claim`].
-    Ruled(Result<Ruling, MetaError>),
+    Ruling(Result<Ruling, MetaError>),
     /// The marker file requested by [`GuestAction::Mark`] was created.
     Marked(GuestName),
 }
@@ -153,7 +155,7 @@ pub enum GuestEvent {
 /// An action that a volume's gate asks the driver to perform.
 #[derive(Clone, Debug)]
 pub enum GuestAction {
-    /// Send a guest's claim to the metadata servers, and deliver exactly one [`GuestEvent::Ruled`]. A volume has at
+    /// Send a guest's claim to the metadata servers, and deliver exactly one [`GuestEvent::Ruling`]. A volume has at
     /// most one claim in flight.
     Claim(Claim),
     /// Close this session's connection without responding to its requests (D4).
@@ -176,8 +178,8 @@ pub enum GuestAction {
 /// An output of the gate, to be executed in the order returned. `T` is the caller's operation type.
 #[derive(Clone, Debug)]
 pub enum Effect<T> {
-    /// Start the operation. If it has [`Need::Write`], call [`Gate::written`](super::Gate::written) when it has ended.
-    Start(SessionId, Need, T),
+    /// Start the operation. If it has [`RequiredAccess::Write`], call [`Gate::written`](super::Gate::written) when it has ended.
+    Start(SessionId, RequiredAccess, T),
     /// Fail the operation with this error.
     Fail(T, VolumeError),
     /// Attach the volume. Then call [`Gate::attached`](super::Gate::attached), or

@@ -1,28 +1,28 @@
 //! The gate's claims (requests to the metadata servers for access to a disk), and the handling of their responses
 //! (rulings).
 
-use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
 use cairn_proto::time::Time;
 
-use super::api::{ClaimMode, Effect, GuestAction, Need, SessionId};
+use super::api::{ClaimMode, Effect, GuestAction, RequiredAccess, SessionId};
 use super::limits::{CLAIM_PAUSE, FOLLOWER_PAUSE, HANDOVER_PAUSE};
-use super::{Gate, Link, Session, Stage, Standing};
+use super::{AttachState, Gate, ReaderState, Session, Stage};
 use crate::core::api::MetaError;
 use crate::volume::api::VolumeError;
 
 /// A notice to the metadata servers that a guest has left.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Goodbye {
+pub(super) struct LeaveNotice {
     pub(super) name: GuestName,
-    pub(super) want: Want,
+    pub(super) want: ClaimKind,
     pub(super) rings: Option<RingPosition>,
     /// For a migration handover, the session that waits for the confirmation.
     pub(super) session: Option<SessionId>,
 }
 
 /// A claim that has not been decided yet.
-pub(super) struct Pending {
+pub(super) struct PendingClaim {
     claim: Claim,
     /// The session for which the claim was sent; `None` for a notice that a guest has left.
     session: Option<SessionId>,
@@ -38,7 +38,7 @@ pub(super) struct Pending {
 
 impl<T> Gate<T> {
     /// Returns whether a claim to the metadata servers is in flight.
-    pub fn is_asking(&self) -> bool {
+    pub fn is_claiming(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.retry_at.is_none())
     }
 
@@ -49,7 +49,7 @@ impl<T> Gate<T> {
     /// Returns whether a pending claim may be transferring the disk to the guest `name`.
     pub(super) fn is_taking(&self, name: GuestName) -> bool {
         let claim = self.pending.as_ref().map(|pending| &pending.claim);
-        claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.want, Want::Take | Want::Read))
+        claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.kind, ClaimKind::Take | ClaimKind::Read))
     }
 
     /// Sends the next claim, unless one is pending. Notices of departed guests go first, because these guests may
@@ -58,15 +58,15 @@ impl<T> Gate<T> {
         if self.pending.is_some() {
             return;
         }
-        if let Some(goodbye) = self.goodbyes.pop_front() {
+        if let Some(notice) = self.leave_notices.pop_front() {
             let guest = Guest {
-                name: goodbye.name,
+                name: notice.name,
                 ..Guest::default()
             };
-            return self.send(guest, goodbye.want, None, Some(goodbye));
+            return self.send(guest, notice.want, None, Some(notice));
         }
         // A grant now would end the guest turn for which the attachment is being requested.
-        if self.link == Link::Attaching {
+        if self.link == AttachState::Attaching {
             return;
         }
         let mut sessions = self.sessions.iter();
@@ -81,11 +81,11 @@ impl<T> Gate<T> {
         let guest = self.sessions[&id].arrival.guest.clone();
         // First check that the metadata servers respond. While they are down, a second writer must not disturb the
         // owner.
-        let looks_first = want == Want::Take && self.has_other_owner(guest.name) && !has_just_looked;
-        self.send(guest, if looks_first { Want::Look } else { want }, Some(id), None);
+        let looks_first = want == ClaimKind::Take && self.has_other_owner(guest.name) && !has_just_looked;
+        self.send(guest, if looks_first { ClaimKind::Query } else { want }, Some(id), None);
     }
 
-    fn want_of(&self, session: &Session<T>) -> Option<Want> {
+    fn want_of(&self, session: &Session<T>) -> Option<ClaimKind> {
         if session.stage != Stage::Fresh || self.is_entitled(session) {
             return None;
         }
@@ -93,50 +93,52 @@ impl<T> Gate<T> {
         let known = &self.guests[&name];
         let need = session.waiting.front().map(|(need, _)| *need);
         if let Some(device) = &session.device {
-            return device.want(need, session.ask_at.is_none());
+            return device.want(need, session.claim_at.is_none());
         }
-        match (known.standing, need, session.arrival.mode) {
-            _ if session.ask_at.is_some() => None,
-            (Standing::Spoiled, ..) | (Standing::None, None, _) => None,
-            (Standing::None, _, ClaimMode::Command) => Some(Want::Unused),
-            (Standing::None, Some(Need::Read), ClaimMode::Local) if self.owner.is_some() => Some(Want::Beside),
-            (Standing::None, Some(Need::Read), ClaimMode::Local) => Some(Want::Read),
-            (Standing::None, ..) => Some(Want::Take),
-            (_, Some(Need::Write), _) if !self.is_stale(name) => Some(Want::Take),
-            _ if known.is_marked => Some(Want::Beside),
+        match (known.reader_state, need, session.arrival.mode) {
+            _ if session.claim_at.is_some() => None,
+            (ReaderState::Invalidated, ..) | (ReaderState::None, None, _) => None,
+            (ReaderState::None, _, ClaimMode::Command) => Some(ClaimKind::TakeIfUnused),
+            (ReaderState::None, Some(RequiredAccess::Read), ClaimMode::Local) if self.owner.is_some() => {
+                Some(ClaimKind::ReadAlongside)
+            }
+            (ReaderState::None, Some(RequiredAccess::Read), ClaimMode::Local) => Some(ClaimKind::Read),
+            (ReaderState::None, ..) => Some(ClaimKind::Take),
+            (_, Some(RequiredAccess::Write), _) if !self.is_stale(name) => Some(ClaimKind::Take),
+            _ if known.is_marked => Some(ClaimKind::ReadAlongside),
             // The first guest has left, so take the disk. As a mere reader, this guest would not survive a restart of
             // the export.
             (_, _, ClaimMode::Local) if self.is_vacant && self.owner.is_none() && !self.is_stale(name) => {
-                Some(Want::Read)
+                Some(ClaimKind::Read)
             }
             _ => None,
         }
     }
 
-    fn send(&mut self, guest: Guest, want: Want, session: Option<SessionId>, goodbye: Option<Goodbye>) {
+    fn send(&mut self, guest: Guest, want: ClaimKind, session: Option<SessionId>, notice: Option<LeaveNotice>) {
         let number = self.next_claim;
         self.next_claim = ClaimNumber(number.0 + 1);
         let arrival = session.map(|id| &self.sessions[&id].arrival);
         let remote = arrival.filter(|arrival| arrival.mode == ClaimMode::Remote && !self.is_shared);
         let known = self.guests.get(&guest.name);
-        let has_read = known.is_some_and(|known| matches!(known.standing, Standing::Reading(_)));
+        let has_read = known.is_some_and(|known| matches!(known.reader_state, ReaderState::Reading(_)));
         let claim = Claim {
             run: self.run,
             number,
             guest,
-            want,
+            kind: want,
             turn: remote.map_or(self.turn, |arrival| arrival.turn),
-            holds: self.link == Link::Attached,
+            holds: self.link == AttachState::Attached,
             known_since: known.map_or(number, |known| known.since),
-            rings: goodbye.map_or(arrival.and_then(|arrival| arrival.rings), |goodbye| goodbye.rings),
-            may_wait: session.is_some_and(|id| self.sessions[&id].patient_until.is_some()),
+            rings: notice.map_or(arrival.and_then(|arrival| arrival.rings), |notice| notice.rings),
+            may_wait: session.is_some_and(|id| self.sessions[&id].handover_deadline.is_some()),
         };
-        self.tell(GuestAction::Claim(claim.clone()));
-        let pauses_owner = want == Want::Take && has_read;
-        self.pending = Some(Pending {
+        self.emit(GuestAction::Claim(claim.clone()));
+        let pauses_owner = want == ClaimKind::Take && has_read;
+        self.pending = Some(PendingClaim {
             claim,
             session,
-            handover_of: goodbye.and_then(|goodbye| goodbye.session),
+            handover_of: notice.and_then(|notice| notice.session),
             pauses_owner,
             retry_at: None,
             has_failed: false,
@@ -154,8 +156,8 @@ impl<T> Gate<T> {
 
     /// Drops a failed claim whose session has ended, instead of retrying it: its guest may now be running elsewhere.
     pub(super) fn abandon_claim(&mut self) {
-        let is_needless = |pending: &Pending| pending.session.is_some() && self.claimant(pending).is_none();
-        if !self.is_asking() && self.pending.as_ref().is_some_and(is_needless) {
+        let is_needless = |pending: &PendingClaim| pending.session.is_some() && self.claimant(pending).is_none();
+        if !self.is_claiming() && self.pending.as_ref().is_some_and(is_needless) {
             let pending = self.pending.take().expect("it was just seen");
             self.give_up(&pending);
         }
@@ -163,7 +165,7 @@ impl<T> Gate<T> {
 
     /// Handles an abandoned claim, which may have been granted or may still be. If it was a reader's claim to take the
     /// disk, the owner must claim the disk again.
-    fn give_up(&mut self, pending: &Pending) {
+    fn give_up(&mut self, pending: &PendingClaim) {
         if pending.pauses_owner {
             self.owner = None;
             self.restage(|_, _| Some(Stage::Fresh));
@@ -171,7 +173,7 @@ impl<T> Gate<T> {
     }
 
     /// Returns the session of a pending claim, if it can still use the response.
-    fn claimant(&self, pending: &Pending) -> Option<SessionId> {
+    fn claimant(&self, pending: &PendingClaim) -> Option<SessionId> {
         pending.session.filter(|id| {
             self.sessions
                 .get(id)
@@ -179,11 +181,11 @@ impl<T> Gate<T> {
         })
     }
 
-    pub(super) fn ruled(&mut self, now: Time, result: Result<Ruling, MetaError>) {
+    pub(super) fn handle_ruling(&mut self, now: Time, result: Result<Ruling, MetaError>) {
         let mut pending = self.pending.take().expect("a ruling answers a claim");
         // Servers restored from an old backup don't know this attachment. That must not end it.
         let result = result.and_then(|ruling| {
-            match self.link == Link::Attached && ruling.held.is_none() && ruling.turn < self.turn {
+            match self.link == AttachState::Attached && ruling.held.is_none() && ruling.turn < self.turn {
                 true => Err(MetaError::Unreachable(
                     "their state is older than this attachment".to_string(),
                 )),
@@ -194,12 +196,12 @@ impl<T> Gate<T> {
             Ok(ruling) => {
                 (self.turn, self.is_vacant) = (ruling.turn, ruling.is_vacant);
                 if let Some(id) = pending.handover_of {
-                    self.tell(GuestAction::HandedOver(id));
-                } else if !pending.claim.want.is_goodbye() {
+                    self.emit(GuestAction::HandedOver(id));
+                } else if !pending.claim.kind.is_leaving() {
                     self.handle_command(now, &pending, ruling);
                 }
                 self.serve();
-                self.claim(pending.claim.want == Want::Look);
+                self.claim(pending.claim.kind == ClaimKind::Query);
             }
             Err(error @ (MetaError::Refused(_) | MetaError::NotFound(_))) => {
                 let refused = Stage::Refused(VolumeError::Gone(error.to_string()));
@@ -209,8 +211,10 @@ impl<T> Gate<T> {
             Err(error) => {
                 let is_first = !std::mem::replace(&mut pending.has_failed, true);
                 if pending.session.is_some() && is_first {
-                    let words = &pending.claim.guest.words;
-                    self.tell(GuestAction::Warn(format!("{words} can't get the disk yet: {error}")));
+                    let description = &pending.claim.guest.description;
+                    self.emit(GuestAction::Warn(format!(
+                        "{description} can't get the disk yet: {error}"
+                    )));
                 }
                 pending.retry_at = Some(now + if is_first { CLAIM_PAUSE.0 } else { CLAIM_PAUSE.1 });
                 self.pending = Some(pending);
@@ -218,15 +222,15 @@ impl<T> Gate<T> {
         }
     }
 
-    fn handle_command(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
+    fn handle_command(&mut self, now: Time, pending: &PendingClaim, ruling: Ruling) {
         let claim = &pending.claim;
         let name = pending.claim.guest.name;
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
-        let is_fenced = self.link == Link::Attached && ruling.held.is_none();
+        let is_fenced = self.link == AttachState::Attached && ruling.held.is_none();
         if is_fenced && self.device_turn() == Some(ruling.turn) {
             // Re-attach instead of fencing: another session's claim must not fail the requests of a block device that
             // still owns the disk.
-            self.link = Link::Attaching;
+            self.link = AttachState::Attaching;
             self.effects.push_back(Effect::Attach {
                 turn: ruling.turn,
                 held: None,
@@ -238,26 +242,26 @@ impl<T> Gate<T> {
         if ruling.verdict == Verdict::Granted
             && let Some(former) = self.owner.take_if(|owner| *owner != name)
         {
-            self.refuse(former, format!("it lost the disk to {}", claim.guest.words));
+            self.refuse(former, format!("it lost the disk to {}", claim.guest.description));
         }
         let Some(id) = self.claimant(pending) else { return };
         let session = &self.sessions[&id];
         // D4. While the volume seemed shared, the claim did not carry the connection's own turn.
         let is_remote = session.arrival.mode == ClaimMode::Remote && !ruling.is_shared;
-        let is_old = was_shared || (ruling.verdict == Verdict::Nothing && ruling.turn != session.arrival.turn);
+        let is_old = was_shared || (ruling.verdict == Verdict::NotGranted && ruling.turn != session.arrival.turn);
         if is_remote && is_old {
             return self.restage(|other, _| (other == id).then_some(Stage::Closed));
         }
-        let is_needless = self.link == Link::Free && session.waiting.is_empty() && session.device.is_none();
+        let is_needless = self.link == AttachState::Free && session.waiting.is_empty() && session.device.is_none();
         match ruling.verdict {
             // D6: the migration source has not handed over yet.
-            Verdict::Nothing if claim.may_wait && claim.want != Want::Look && ruling.turn == claim.turn => {
-                self.session(id).ask_at = Some(now + HANDOVER_PAUSE);
+            Verdict::NotGranted if claim.may_wait && claim.kind != ClaimKind::Query && ruling.turn == claim.turn => {
+                self.session(id).claim_at = Some(now + HANDOVER_PAUSE);
                 return;
             }
-            Verdict::Nothing => return,
+            Verdict::NotGranted => return,
             Verdict::Following => {
-                self.session(id).ask_at = Some(now + FOLLOWER_PAUSE);
+                self.session(id).claim_at = Some(now + FOLLOWER_PAUSE);
                 return self.session(id).note_admitted(true);
             }
             Verdict::Busy(why) => {
@@ -267,19 +271,22 @@ impl<T> Gate<T> {
                 return self.refuse(name, why);
             }
             Verdict::Lost(why) => {
-                self.tell(GuestAction::Warn(format!("{} is refused: {why}", claim.guest.words)));
+                self.emit(GuestAction::Warn(format!(
+                    "{} is refused: {why}",
+                    claim.guest.description
+                )));
                 self.unmark(name);
                 return self.refuse(name, why);
             }
-            _ if is_needless || self.guests[&name].standing == Standing::Spoiled => return,
-            Verdict::Beside if self.guests[&name].standing == Standing::None => {
-                self.known(name).standing = Standing::Beside
+            _ if is_needless || self.guests[&name].reader_state == ReaderState::Invalidated => return,
+            Verdict::ReadAlongside if self.guests[&name].reader_state == ReaderState::None => {
+                self.guest_record(name).reader_state = ReaderState::Permitted
             }
-            Verdict::Beside => {}
+            Verdict::ReadAlongside => {}
             Verdict::Granted if self.is_stale(name) => return,
             Verdict::Granted => {
                 self.owner = (!ruling.is_shared).then_some(name);
-                self.known(name).standing = Standing::None;
+                self.guest_record(name).reader_state = ReaderState::None;
                 self.session(id).stage = Stage::Granted;
                 self.session(id).note_admitted(false);
                 self.granted_turn = ruling.turn;
@@ -287,8 +294,8 @@ impl<T> Gate<T> {
             }
         }
         self.unmark(name);
-        if self.link == Link::Free {
-            self.link = Link::Attaching;
+        if self.link == AttachState::Free {
+            self.link = AttachState::Attaching;
             self.effects.push_back(Effect::Attach {
                 turn: ruling.turn,
                 held: ruling.held,
@@ -302,7 +309,7 @@ impl<T> Gate<T> {
         self.restage(|_, session| (session.arrival.guest.name == name).then(|| refused.clone()));
         self.owner.take_if(|owner| *owner == name);
         if let Some(known) = self.guests.get_mut(&name) {
-            known.standing = Standing::None;
+            known.reader_state = ReaderState::None;
         }
     }
 }

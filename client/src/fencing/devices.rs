@@ -1,20 +1,20 @@
 //! Gate sessions of host block devices (D7, D8). Unlike other guests, they claim the disk without waiting for a
 //! request, and are notified of their state.
 
-use cairn_proto::guests::Want;
+use cairn_proto::guests::ClaimKind;
 use cairn_proto::ids::GuestTurn;
 
-use super::api::{ClaimMode, DeviceState, Effect, GuestAction, Need, Plug};
-use super::{Gate, Link, Session, Stage, Step};
+use super::api::{ClaimMode, DeviceState, Effect, GuestAction, PlugPolicy, RequiredAccess};
+use super::{AttachState, Decision, Gate, Session, Stage};
 use crate::volume::api::VolumeError;
 
 /// The additional state of a session that belongs to a block device.
 pub(super) struct Device {
-    plug: Plug,
+    plug: PlugPolicy,
     is_following: bool,
     /// Whether the device was refused because a live guest has the disk (D7).
     pub(super) is_busy: bool,
-    told: DeviceState,
+    reported: DeviceState,
 }
 
 impl Device {
@@ -24,34 +24,38 @@ impl Device {
             plug,
             is_following: false,
             is_busy: false,
-            told: DeviceState::Waiting,
+            reported: DeviceState::Waiting,
         })
     }
 
     /// Returns the claim that the device should send now, if any. `need` is the access that its oldest waiting
     /// operation requires.
-    pub(super) fn want(&self, need: Option<Need>, is_due: bool) -> Option<Want> {
+    pub(super) fn want(&self, need: Option<RequiredAccess>, is_due: bool) -> Option<ClaimKind> {
         match self.plug {
-            Plug::New => Some(Want::Plug),
-            Plug::Forced => Some(Want::Take),
-            Plug::Resumed if self.is_following && need == Some(Need::Write) => Some(Want::Follow),
-            Plug::Resumed => (is_due || !self.is_following).then_some(Want::Resume),
-            Plug::ReadOnly => None,
+            PlugPolicy::New => Some(ClaimKind::Plug),
+            PlugPolicy::Forced => Some(ClaimKind::Take),
+            PlugPolicy::Resumed if self.is_following && need == Some(RequiredAccess::Write) => Some(ClaimKind::Follow),
+            PlugPolicy::Resumed => (is_due || !self.is_following).then_some(ClaimKind::Resume),
+            PlugPolicy::ReadOnly => None,
         }
     }
 
     /// Returns the notice to send when the device leaves. Its name is never reused, so the notice counts from any run
     /// of the export.
-    pub(super) fn goodbye(&self) -> Option<Want> {
-        (self.plug != Plug::ReadOnly).then_some(Want::Ended)
+    pub(super) fn leave_notice(&self) -> Option<ClaimKind> {
+        (self.plug != PlugPolicy::ReadOnly).then_some(ClaimKind::Exited)
     }
 
     /// Decides on an operation that needs no grant. Returns `None` if the operation does need one.
-    pub(super) fn step(&self, need: Need) -> Option<Step> {
-        let is_read_only = self.plug == Plug::ReadOnly;
+    pub(super) fn step(&self, need: RequiredAccess) -> Option<Decision> {
+        let is_read_only = self.plug == PlugPolicy::ReadOnly;
         match need {
-            Need::Write => is_read_only.then_some(Step::Fail(VolumeError::Invalid("the device is read-only"))),
-            Need::Read | Need::Nothing => (is_read_only || self.is_following).then_some(Step::Probe),
+            RequiredAccess::Write => {
+                is_read_only.then_some(Decision::Fail(VolumeError::Invalid("the device is read-only")))
+            }
+            RequiredAccess::Read | RequiredAccess::Nothing => {
+                (is_read_only || self.is_following).then_some(Decision::Probe)
+            }
         }
     }
 }
@@ -61,7 +65,7 @@ impl<T> Session<T> {
     /// as a new device again.
     pub(super) fn note_admitted(&mut self, is_following: bool) {
         if let Some(device) = &mut self.device {
-            (device.plug, device.is_following) = (Plug::Resumed, is_following);
+            (device.plug, device.is_following) = (PlugPolicy::Resumed, is_following);
         }
     }
 
@@ -69,7 +73,7 @@ impl<T> Session<T> {
     /// on a shared volume, where two exports would take the volume from each other forever.
     pub(super) fn ends_with_attachment(&self, is_shared: bool) -> bool {
         match &self.device {
-            Some(device) => is_shared && device.plug != Plug::ReadOnly && device.told == DeviceState::Serving,
+            Some(device) => is_shared && device.plug != PlugPolicy::ReadOnly && device.reported == DeviceState::Serving,
             None => self.stage == Stage::Served,
         }
     }
@@ -84,19 +88,21 @@ impl<T> Gate<T> {
     }
 
     /// Notifies the driver of each block device whose state has changed.
-    pub(super) fn tell_devices(&mut self) {
+    pub(super) fn notify_devices(&mut self) {
         for (id, session) in &mut self.sessions {
             let Some(device) = &mut session.device else { continue };
             let has_disk = self.is_shared || self.owner == Some(session.arrival.guest.name);
             let state = match &session.stage {
                 Stage::Refused(VolumeError::Lost(why)) if device.is_busy => DeviceState::Busy(why.clone()),
                 Stage::Refused(error) => DeviceState::Lost(error.to_string()),
-                _ if device.plug == Plug::ReadOnly || (has_disk && self.link == Link::Attached) => DeviceState::Serving,
+                _ if device.plug == PlugPolicy::ReadOnly || (has_disk && self.link == AttachState::Attached) => {
+                    DeviceState::Serving
+                }
                 _ if device.is_following => DeviceState::Following,
                 _ => DeviceState::Waiting,
             };
-            if device.told != state {
-                device.told = state.clone();
+            if device.reported != state {
+                device.reported = state.clone();
                 self.effects.push_back(Effect::Driver(GuestAction::Device(*id, state)));
             }
         }

@@ -9,24 +9,24 @@
 //! 4. The owner waits for the metadata servers only while a reader takes the disk, and they have responded just before.
 //!
 //! Reading order: [`api`], this file (sessions and their operations), `claims` (requests to the metadata servers),
-//! `devices` (block devices), `carried` (sessions handed to a new process).
+//! `devices` (block devices), `takeover` (sessions handed to a new process).
 
 pub mod api;
-mod carried;
 mod claims;
 mod devices;
 pub mod limits;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cairn_proto::guests::Want;
+use cairn_proto::guests::ClaimKind;
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, GuestTurn, RingPosition};
 use cairn_proto::time::Time;
 
-use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
-use self::claims::{Goodbye, Pending};
+use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId};
+use self::claims::{LeaveNotice, PendingClaim};
 use self::devices::Device;
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
@@ -54,7 +54,7 @@ use crate::volume::api::VolumeError;
 /// 1. `GuestEvent::Arrived` registers the session. `submit` queues the write and returns `None`.
 /// 2. The gate emits `GuestAction::Claim`. If another guest is the owner, it first checks that the metadata servers
 ///    respond at all.
-/// 3. `GuestEvent::Ruled` brings the grant. The guest becomes the owner, and the previous owner's sessions fail from
+/// 3. `GuestEvent::Ruling` brings the grant. The guest becomes the owner, and the previous owner's sessions fail from
 ///    now on.
 /// 4. If the volume is not attached, the gate emits `Effect::Attach` and waits for `attached`.
 /// 5. When all writes of former sessions have completed, the gate emits `Effect::Start`. The caller performs the write
@@ -64,11 +64,11 @@ use crate::volume::api::VolumeError;
 pub struct Gate<T> {
     run: ClientId,
     sessions: BTreeMap<SessionId, Session<T>>,
-    guests: BTreeMap<GuestName, Known>,
+    guests: BTreeMap<GuestName, GuestRecord>,
     owner: Option<GuestName>,
     /// The guest turn (the volume's count of grants to guests) in which the current owner was granted the disk.
     granted_turn: GuestTurn,
-    link: Link,
+    link: AttachState,
     /// The highest guest turn that the metadata servers have reported.
     turn: GuestTurn,
     is_shared: bool,
@@ -78,14 +78,14 @@ pub struct Gate<T> {
     /// Number of writes in flight from sessions that are no longer served.
     orphans: usize,
     next_claim: ClaimNumber,
-    pending: Option<Pending>,
-    goodbyes: VecDeque<Goodbye>,
+    pending: Option<PendingClaim>,
+    leave_notices: VecDeque<LeaveNotice>,
     effects: VecDeque<Effect<T>>,
 }
 
 /// Whether the volume is attached for guests. An attachment made only for probes does not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Link {
+enum AttachState {
     Free,
     Attaching,
     Attached,
@@ -95,7 +95,7 @@ struct Session<T> {
     arrival: Arrival,
     device: Option<Device>,
     stage: Stage,
-    waiting: VecDeque<(Need, T)>,
+    waiting: VecDeque<(RequiredAccess, T)>,
     /// Time since which the `waiting` queue has been continuously non-empty.
     waits_since: Time,
     /// Number of this session's writes in flight.
@@ -104,9 +104,9 @@ struct Session<T> {
     /// instead.
     mark_at: Option<Time>,
     /// Deadline until which a migrated guest may wait for the source's handover (D6).
-    patient_until: Option<Time>,
+    handover_deadline: Option<Time>,
     /// Time of the next claim, for a session that waits for a handover or follows another guest.
-    ask_at: Option<Time>,
+    claim_at: Option<Time>,
     /// The only guest turn in which this handed-over session may claim the disk. In any other turn it is closed (D9).
     only_in: Option<GuestTurn>,
 }
@@ -126,31 +126,31 @@ enum Stage {
 }
 
 /// The gate's state for one guest name.
-struct Known {
-    standing: Standing,
+struct GuestRecord {
+    reader_state: ReaderState,
     /// The first claim number that this record covers.
     since: ClaimNumber,
     /// Whether this run of the export has handled a request of the guest. Only then does the guest's shutdown notice
     /// count (D2).
-    is_answered: bool,
+    was_served: bool,
     is_marked: bool,
 }
 
 /// The state of a guest that reads a volume while another guest owns it (D5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum ReaderState {
     /// The guest is not reading alongside another guest.
     None,
     /// The guest may read alongside the owner, but has not done so yet.
-    Beside,
+    Permitted,
     /// The guest has read. Holds `writes_started` at its first read, or `None` if a write was in flight then.
     Reading(Option<u64>),
     /// The guest has read under an attachment that has since ended, so later writes are unknown.
-    Spoiled,
+    Invalidated,
 }
 
 /// The gate's decision about a session's oldest waiting operation.
-enum Step {
+enum Decision {
     Start,
     /// Start the operation as a probe, which does not take the volume from its holder.
     Probe,
@@ -168,7 +168,7 @@ impl<T> Gate<T> {
             guests: BTreeMap::new(),
             owner: None,
             granted_turn: GuestTurn(0),
-            link: Link::Free,
+            link: AttachState::Free,
             turn: GuestTurn(0),
             is_shared: false,
             is_vacant: false,
@@ -176,7 +176,7 @@ impl<T> Gate<T> {
             orphans: 0,
             next_claim,
             pending: None,
-            goodbyes: VecDeque::new(),
+            leave_notices: VecDeque::new(),
             effects: VecDeque::new(),
         }
     }
@@ -185,26 +185,26 @@ impl<T> Gate<T> {
     pub fn handle(&mut self, now: Time, event: GuestEvent) {
         match event {
             GuestEvent::Arrived(id, arrival) => self.arrived(now, id, arrival),
-            GuestEvent::CarriedIn(id, carried) => self.carried_in(id, carried),
-            GuestEvent::CarriedOut(id) => self.carried_out(id),
-            GuestEvent::Left { session, said_goodbye } => {
-                self.left(session, said_goodbye.then_some(Want::Goodbye), None)
+            GuestEvent::TransferredIn(id, carried) => self.transfer_in(id, carried),
+            GuestEvent::TransferredOut(id) => self.transfer_out(id),
+            GuestEvent::Left { session, clean_exit } => {
+                self.left(session, clean_exit.then_some(ClaimKind::Disconnect), None)
             }
             GuestEvent::Stopped {
                 session,
                 rings,
                 is_handover: false,
-            } => self.left(session, Some(Want::Goodbye), rings),
+            } => self.left(session, Some(ClaimKind::Disconnect), rings),
             GuestEvent::Stopped { session, rings, .. } => self.hand_over(session, rings),
             // The guest is still connected: the exited process may have passed its socket to another one.
             GuestEvent::Ended(name) if self.is_present(name) => {}
-            GuestEvent::Ended(name) => self.say_goodbye(Goodbye {
+            GuestEvent::Ended(name) => self.queue_leave_notice(LeaveNotice {
                 name,
-                want: Want::Ended,
+                want: ClaimKind::Exited,
                 rings: None,
                 session: None,
             }),
-            GuestEvent::Ruled(result) => self.ruled(now, result),
+            GuestEvent::Ruling(result) => self.handle_ruling(now, result),
             GuestEvent::Marked(name) => self.marked(name),
         }
         self.advance();
@@ -212,21 +212,21 @@ impl<T> Gate<T> {
 
     /// Submits an operation of the session `id`. Returns `op` if it may start immediately, in which case no
     /// [`Effect::Start`] follows; otherwise queues it.
-    pub fn submit(&mut self, now: Time, id: SessionId, need: Need, op: T) -> Option<T> {
+    pub fn submit(&mut self, now: Time, id: SessionId, need: RequiredAccess, op: T) -> Option<T> {
         let is_paused = self.is_paused();
         let session = self.sessions.get_mut(&id).expect("a session arrives before it submits");
         let may_start = match session.stage {
             Stage::Served => session.waiting.is_empty() && !is_paused,
-            Stage::Fresh | Stage::Granted => need == Need::Nothing,
+            Stage::Fresh | Stage::Granted => need == RequiredAccess::Nothing,
             Stage::Refused(_) | Stage::Closed => false,
         };
         if may_start {
-            session.writes += usize::from(need == Need::Write);
-            self.writes_started += u64::from(need == Need::Write);
+            session.writes += usize::from(need == RequiredAccess::Write);
+            self.writes_started += u64::from(need == RequiredAccess::Write);
             return Some(op);
         }
         // Only the metadata servers can decide whether a migrated guest may read.
-        if session.waiting.is_empty() && need == Need::Read && session.arrival.rings.is_none() {
+        if session.waiting.is_empty() && need == RequiredAccess::Read && session.arrival.rings.is_none() {
             session.mark_at = Some(now + READER_TIMEOUT);
         }
         if session.waiting.is_empty() {
@@ -234,7 +234,7 @@ impl<T> Gate<T> {
         }
         session.waiting.push_back((need, op));
         let name = session.arrival.guest.name;
-        self.known(name).is_answered = true;
+        self.guest_record(name).was_served = true;
         self.advance();
         None
     }
@@ -264,8 +264,8 @@ impl<T> Gate<T> {
 
     /// Notifies the gate that the volume is now attached.
     pub fn attached(&mut self) {
-        if self.link == Link::Attaching {
-            self.link = Link::Attached;
+        if self.link == AttachState::Attaching {
+            self.link = AttachState::Attached;
             self.advance();
         }
     }
@@ -285,11 +285,11 @@ impl<T> Gate<T> {
     /// Runs all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Time) {
         let mut readers = Vec::new();
-        let mut asks_again = false;
+        let mut claims_again = false;
         for session in self.sessions.values_mut() {
-            if session.ask_at.take_if(|at| *at <= now).is_some() {
-                session.patient_until.take_if(|until| *until <= now);
-                asks_again = true;
+            if session.claim_at.take_if(|at| *at <= now).is_some() {
+                session.handover_deadline.take_if(|until| *until <= now);
+                claims_again = true;
             }
             let guest = &session.arrival.guest;
             if session.mark_at.take_if(|at| *at <= now).is_some() {
@@ -298,11 +298,11 @@ impl<T> Gate<T> {
         }
         for (name, process) in readers {
             if self.may_mark(name) {
-                self.tell(GuestAction::Mark(name, process));
+                self.emit(GuestAction::Mark(name, process));
             }
         }
         self.retry(now);
-        if asks_again {
+        if claims_again {
             self.advance();
         }
     }
@@ -312,7 +312,7 @@ impl<T> Gate<T> {
         let times = self
             .sessions
             .values()
-            .flat_map(|session| [session.mark_at, session.ask_at]);
+            .flat_map(|session| [session.mark_at, session.claim_at]);
         times
             .flatten()
             .chain(self.pending.as_ref().and_then(|pending| pending.retry_at))
@@ -328,7 +328,7 @@ impl<T> Gate<T> {
     /// gate.
     pub fn finished(&self) -> Option<ClaimNumber> {
         let is_idle = self.sessions.is_empty() && self.pending.is_none() && self.effects.is_empty();
-        (is_idle && self.orphans == 0 && self.link == Link::Free).then_some(self.next_claim)
+        (is_idle && self.orphans == 0 && self.link == AttachState::Free).then_some(self.next_claim)
     }
 
     fn arrived(&mut self, now: Time, id: SessionId, mut arrival: Arrival) {
@@ -337,22 +337,22 @@ impl<T> Gate<T> {
         }
         // The arrival's turn may come from an old cached description, if the metadata servers were slow.
         arrival.turn = self.turn;
-        self.guests.entry(arrival.guest.name).or_insert(Known {
-            standing: if arrival.is_marked {
-                Standing::Spoiled
+        self.guests.entry(arrival.guest.name).or_insert(GuestRecord {
+            reader_state: if arrival.is_marked {
+                ReaderState::Invalidated
             } else {
-                Standing::None
+                ReaderState::None
             },
             since: self.next_claim,
-            is_answered: false,
+            was_served: false,
             is_marked: arrival.is_marked,
         });
         let device = Device::of(arrival.mode);
-        self.known(arrival.guest.name).is_answered |= device.is_some();
+        self.guest_record(arrival.guest.name).was_served |= device.is_some();
         let session = Session {
             device,
-            patient_until: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
-            ask_at: None,
+            handover_deadline: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
+            claim_at: None,
             only_in: None,
             arrival,
             stage: Stage::Fresh,
@@ -365,19 +365,23 @@ impl<T> Gate<T> {
     }
 
     fn hand_over(&mut self, id: SessionId, rings: Option<RingPosition>) {
-        self.left(id, Some(Want::Handover), rings);
-        if self.goodbyes.back().is_none_or(|goodbye| goodbye.session != Some(id)) {
-            self.tell(GuestAction::HandedOver(id));
+        self.left(id, Some(ClaimKind::Handover), rings);
+        if self
+            .leave_notices
+            .back()
+            .is_none_or(|notice| notice.session != Some(id))
+        {
+            self.emit(GuestAction::HandedOver(id));
         }
     }
 
     /// Removes a session. `said` is the notice with which the guest left, such as a shutdown or handover, if any.
-    fn left(&mut self, id: SessionId, said: Option<Want>, rings: Option<RingPosition>) {
+    fn left(&mut self, id: SessionId, said: Option<ClaimKind>, rings: Option<RingPosition>) {
         let Some(session) = self.sessions.remove(&id) else {
             return;
         };
         self.orphans += session.writes;
-        let said = said.and_then(|want| session.device.as_ref().map_or(Some(want), Device::goodbye));
+        let said = said.and_then(|want| session.device.as_ref().map_or(Some(want), Device::leave_notice));
         let unstarted = session.waiting.into_iter();
         self.effects
             .extend(unstarted.map(|(_, op)| Effect::Fail(op, VolumeError::Shutdown)));
@@ -386,15 +390,15 @@ impl<T> Gate<T> {
         if self.is_present(name) {
             return;
         }
-        let is_answered = self.known(name).is_answered;
-        if is_answered && !self.is_shared {
-            if let Some(process) = process.filter(|_| said != Some(Want::Goodbye)) {
-                self.tell(GuestAction::Watch(name, process));
+        let was_served = self.guest_record(name).was_served;
+        if was_served && !self.is_shared {
+            if let Some(process) = process.filter(|_| said != Some(ClaimKind::Disconnect)) {
+                self.emit(GuestAction::Watch(name, process));
             }
             // A guest without a name can't reconnect, so its disconnect counts as a shutdown notice.
-            if let Some(want) = said.or((name == GuestName::NONE).then_some(Want::Goodbye)) {
-                let session = (want == Want::Handover).then_some(id);
-                return self.say_goodbye(Goodbye {
+            if let Some(want) = said.or((name == GuestName::NONE).then_some(ClaimKind::Disconnect)) {
+                let session = (want == ClaimKind::Handover).then_some(id);
+                return self.queue_leave_notice(LeaveNotice {
                     name,
                     want,
                     rings,
@@ -403,18 +407,18 @@ impl<T> Gate<T> {
             }
         }
         let has_room = self.guests.len() <= self.sessions.len() + ABSENT_MAX;
-        if !is_answered || !has_room || self.link == Link::Free {
+        if !was_served || !has_room || self.link == AttachState::Free {
             self.forget(name);
         }
     }
 
     /// Queues the notice that a guest has left, and forgets the guest. This applies to a handover too, so that the
     /// guest's next session must claim the disk, which ends the handover.
-    fn say_goodbye(&mut self, goodbye: Goodbye) {
-        self.unmark(goodbye.name);
-        self.forget(goodbye.name);
-        if self.goodbyes.len() < GOODBYES_MAX && !self.goodbyes.contains(&goodbye) {
-            self.goodbyes.push_back(goodbye);
+    fn queue_leave_notice(&mut self, notice: LeaveNotice) {
+        self.unmark(notice.name);
+        self.forget(notice.name);
+        if self.leave_notices.len() < GOODBYES_MAX && !self.leave_notices.contains(&notice) {
+            self.leave_notices.push_back(notice);
         }
     }
 
@@ -429,14 +433,14 @@ impl<T> Gate<T> {
         let is_new = self
             .guests
             .get(&name)
-            .is_some_and(|known| known.standing == Standing::None);
-        is_new && self.link == Link::Attached && self.has_other_owner(name) && !self.is_taking(name)
+            .is_some_and(|known| known.reader_state == ReaderState::None);
+        is_new && self.link == AttachState::Attached && self.has_other_owner(name) && !self.is_taking(name)
     }
 
     fn marked(&mut self, name: GuestName) {
         if self.may_mark(name) {
-            let known = self.known(name);
-            (known.standing, known.is_marked) = (Standing::Beside, true);
+            let known = self.guest_record(name);
+            (known.reader_state, known.is_marked) = (ReaderState::Permitted, true);
         } else if let Some(known) = self.guests.get_mut(&name) {
             known.is_marked = true;
             if self.owner == Some(name) {
@@ -451,12 +455,12 @@ impl<T> Gate<T> {
             .get_mut(&name)
             .is_some_and(|known| std::mem::take(&mut known.is_marked))
         {
-            self.tell(GuestAction::Unmark(name));
+            self.emit(GuestAction::Unmark(name));
         }
     }
 
     fn lose_link(&mut self) {
-        (self.link, self.owner) = (Link::Free, None);
+        (self.link, self.owner) = (AttachState::Free, None);
         let is_shared = self.is_shared;
         self.restage(|_, session| match session.ends_with_attachment(is_shared) {
             true => Some(Stage::Refused(VolumeError::Fenced)),
@@ -464,9 +468,9 @@ impl<T> Gate<T> {
         });
         let sessions = &self.sessions;
         self.guests.retain(|name, known| {
-            known.standing = match known.standing {
-                Standing::None | Standing::Beside => Standing::None,
-                Standing::Reading(_) | Standing::Spoiled => Standing::Spoiled,
+            known.reader_state = match known.reader_state {
+                ReaderState::None | ReaderState::Permitted => ReaderState::None,
+                ReaderState::Reading(_) | ReaderState::Invalidated => ReaderState::Invalidated,
             };
             sessions.values().any(|session| session.arrival.guest.name == *name)
         });
@@ -503,7 +507,7 @@ impl<T> Gate<T> {
         self.abandon_claim();
         self.serve();
         self.claim(false);
-        self.tell_devices();
+        self.notify_devices();
     }
 
     fn serve(&mut self) {
@@ -511,12 +515,12 @@ impl<T> Gate<T> {
         for id in busy.map(|(id, _)| *id).collect::<Vec<_>>() {
             while let Some(&(need, _)) = self.sessions[&id].waiting.front() {
                 let (need, error) = match self.step(id, need) {
-                    Step::Wait => break,
-                    Step::Start => (need, None),
-                    Step::Probe => (Need::Nothing, None),
-                    Step::Fail(error) => (need, Some(error)),
+                    Decision::Wait => break,
+                    Decision::Start => (need, None),
+                    Decision::Probe => (RequiredAccess::Nothing, None),
+                    Decision::Fail(error) => (need, Some(error)),
                 };
-                let writes = error.is_none() && need == Need::Write;
+                let writes = error.is_none() && need == RequiredAccess::Write;
                 self.writes_started += u64::from(writes);
                 let session = self.session(id);
                 (session.writes, session.mark_at) = (session.writes + usize::from(writes), None);
@@ -529,7 +533,7 @@ impl<T> Gate<T> {
         }
     }
 
-    fn step(&mut self, id: SessionId, need: Need) -> Step {
+    fn step(&mut self, id: SessionId, need: RequiredAccess) -> Decision {
         let session = &self.sessions[&id];
         let name = session.arrival.guest.name;
         if session.stage == Stage::Fresh
@@ -538,56 +542,56 @@ impl<T> Gate<T> {
             return step;
         }
         match &session.stage {
-            Stage::Refused(error) => return Step::Fail(error.clone()),
-            Stage::Closed => return Step::Wait,
-            Stage::Served if need == Need::Write && self.is_paused() => return Step::Wait,
-            Stage::Served => return Step::Start,
-            Stage::Fresh | Stage::Granted if !self.is_entitled(session) => return self.step_beside(name, need),
+            Stage::Refused(error) => return Decision::Fail(error.clone()),
+            Stage::Closed => return Decision::Wait,
+            Stage::Served if need == RequiredAccess::Write && self.is_paused() => return Decision::Wait,
+            Stage::Served => return Decision::Start,
+            Stage::Fresh | Stage::Granted if !self.is_entitled(session) => return self.step_as_reader(name, need),
             Stage::Fresh | Stage::Granted => {}
         }
         if self.is_shared {
             self.close_former(name, id);
         }
-        if self.link != Link::Attached || self.orphans > 0 {
-            return Step::Wait;
+        if self.link != AttachState::Attached || self.orphans > 0 {
+            return Decision::Wait;
         }
         self.session(id).stage = Stage::Served;
         self.step(id, need)
     }
 
-    fn step_beside(&mut self, name: GuestName, need: Need) -> Step {
-        let lost = |why: &str| Step::Fail(VolumeError::Lost(why.to_string()));
-        match (self.guests[&name].standing, need) {
-            (Standing::Spoiled, _) => {
+    fn step_as_reader(&mut self, name: GuestName, need: RequiredAccess) -> Decision {
+        let lost = |why: &str| Decision::Fail(VolumeError::Lost(why.to_string()));
+        match (self.guests[&name].reader_state, need) {
+            (ReaderState::Invalidated, _) => {
                 lost("it read beside another guest, and the export has given up the volume since")
             }
-            (Standing::Reading(_), Need::Write) if self.is_stale(name) => {
+            (ReaderState::Reading(_), RequiredAccess::Write) if self.is_stale(name) => {
                 lost("it reads beside another guest, which has written since")
             }
-            (_, Need::Nothing) | (Standing::Reading(_), Need::Read) => Step::Start,
-            (Standing::Beside, Need::Read)
-                if self.link == Link::Attached && self.orphans == 0 && !self.is_taking(name) =>
+            (_, RequiredAccess::Nothing) | (ReaderState::Reading(_), RequiredAccess::Read) => Decision::Start,
+            (ReaderState::Permitted, RequiredAccess::Read)
+                if self.link == AttachState::Attached && self.orphans == 0 && !self.is_taking(name) =>
             {
                 let is_quiet = self.sessions.values().all(|session| session.writes == 0);
-                self.known(name).standing = Standing::Reading(is_quiet.then_some(self.writes_started));
-                Step::Start
+                self.guest_record(name).reader_state = ReaderState::Reading(is_quiet.then_some(self.writes_started));
+                Decision::Start
             }
-            _ => Step::Wait,
+            _ => Decision::Wait,
         }
     }
 
     /// Returns whether the session may use the disk without sending a claim.
     fn is_entitled(&self, session: &Session<T>) -> bool {
         let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.mode != ClaimMode::Remote;
-        is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != Link::Free)
+        is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != AttachState::Free)
     }
 
     /// Returns whether the disk may have been written since the first read of the guest `name`.
     fn is_stale(&self, name: GuestName) -> bool {
-        match self.guests[&name].standing {
-            Standing::None | Standing::Beside => false,
-            Standing::Reading(writes) => writes != Some(self.writes_started),
-            Standing::Spoiled => true,
+        match self.guests[&name].reader_state {
+            ReaderState::None | ReaderState::Permitted => false,
+            ReaderState::Reading(writes) => writes != Some(self.writes_started),
+            ReaderState::Invalidated => true,
         }
     }
 
@@ -599,7 +603,7 @@ impl<T> Gate<T> {
         self.sessions.values().any(|session| session.arrival.guest.name == name)
     }
 
-    fn known(&mut self, name: GuestName) -> &mut Known {
+    fn guest_record(&mut self, name: GuestName) -> &mut GuestRecord {
         self.guests.get_mut(&name).expect("a guest with a session is known")
     }
 
@@ -607,7 +611,7 @@ impl<T> Gate<T> {
         self.sessions.get_mut(&id).expect("the caller has it")
     }
 
-    fn tell(&mut self, action: GuestAction) {
+    fn emit(&mut self, action: GuestAction) {
         self.effects.push_back(Effect::Driver(action));
     }
 }

@@ -58,7 +58,7 @@ impl Bench {
         self.handle_command();
     }
 
-    fn submit(&mut self, id: u64, need: Need, op: u32) -> &mut Bench {
+    fn submit(&mut self, id: u64, need: RequiredAccess, op: u32) -> &mut Bench {
         let at_once = self.gate.submit(Time::ZERO, SessionId(id), need, op);
         self.gate
             .effects
@@ -71,8 +71,8 @@ impl Bench {
     fn rule(&mut self) -> &mut Bench {
         let ruling = self
             .meta
-            .judge(1, &self.claim.take().unwrap(), Generation::new(1), false);
-        self.tell(GuestEvent::Ruled(Ok(ruling)));
+            .decide_claim(1, &self.claim.take().unwrap(), Generation::new(1), false);
+        self.tell(GuestEvent::Ruling(Ok(ruling)));
         self
     }
 
@@ -81,7 +81,7 @@ impl Bench {
             match effect {
                 Effect::Start(id, need, op) => {
                     self.started.push(op);
-                    if need == Need::Write {
+                    if need == RequiredAccess::Write {
                         self.gate.written(id);
                     }
                 }
@@ -100,15 +100,15 @@ fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
     for is_meta_up in [false, true] {
         let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
         bench
-            .submit(0, Need::Write, 1)
+            .submit(0, RequiredAccess::Write, 1)
             .rule()
-            .submit(1, Need::Read, 2)
+            .submit(1, RequiredAccess::Read, 2)
             .rule()
-            .submit(1, Need::Write, 3);
+            .submit(1, RequiredAccess::Write, 3);
         if is_meta_up {
             bench.rule();
         }
-        bench.submit(0, Need::Write, 4).rule();
+        bench.submit(0, RequiredAccess::Write, 4).rule();
         let (winner, loser) = if is_meta_up { (3, 4) } else { (4, 3) };
         assert_eq!((bench.started, bench.failed), (vec![1, 2, winner], vec![loser]));
     }
@@ -117,10 +117,14 @@ fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
 #[test]
 fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
-    bench.submit(0, Need::Write, 1).rule().submit(1, Need::Read, 2).rule();
+    bench
+        .submit(0, RequiredAccess::Write, 1)
+        .rule()
+        .submit(1, RequiredAccess::Read, 2)
+        .rule();
     bench.tell(GuestEvent::Left {
         session: SessionId(0),
-        said_goodbye: true,
+        clean_exit: true,
     });
     bench.rule().rule();
     assert_eq!(
@@ -132,19 +136,19 @@ fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
 #[test]
 fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local)]);
-    bench.submit(0, Need::Write, 1);
+    bench.submit(0, RequiredAccess::Write, 1);
     bench.tell(GuestEvent::Left {
         session: SessionId(0),
-        said_goodbye: true,
+        clean_exit: true,
     });
     for _ in 0..2 {
         bench.claim = None;
-        bench.tell(GuestEvent::Ruled(Err(MetaError::Unreachable(String::new()))));
+        bench.tell(GuestEvent::Ruling(Err(MetaError::Unreachable(String::new()))));
         bench.gate.handle_timeout(Time::MAX);
         bench.handle_command();
         assert_eq!(
-            (bench.claim.as_ref().unwrap().want, bench.gate.finished()),
-            (Want::Goodbye, None)
+            (bench.claim.as_ref().unwrap().kind, bench.gate.finished()),
+            (ClaimKind::Disconnect, None)
         );
     }
     assert!(bench.rule().gate.finished().is_some());
@@ -162,9 +166,9 @@ fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
             (1, ClaimMode::Remote),
         ],
     );
-    bench.submit(0, Need::Write, 1).rule();
+    bench.submit(0, RequiredAccess::Write, 1).rule();
     for (session, op) in [(1, 2), (2, 3), (0, 4), (3, 5), (0, 6), (1, 7)] {
-        bench.submit(session, Need::Write, op);
+        bench.submit(session, RequiredAccess::Write, op);
     }
     assert_eq!(
         (bench.started, bench.closed, bench.claim),
@@ -178,29 +182,39 @@ fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() 
         false,
         &[(0, ClaimMode::Direct), (0, ClaimMode::Direct), (1, ClaimMode::Local)],
     );
-    bench.submit(0, Need::Write, 1).rule().submit(1, Need::Write, 2);
     bench
-        .submit(2, Need::Write, 3)
+        .submit(0, RequiredAccess::Write, 1)
+        .rule()
+        .submit(1, RequiredAccess::Write, 2);
+    bench
+        .submit(2, RequiredAccess::Write, 3)
         .rule()
         .rule()
-        .submit(0, Need::Nothing, 4)
-        .submit(1, Need::Read, 5);
+        .submit(0, RequiredAccess::Nothing, 4)
+        .submit(1, RequiredAccess::Read, 5);
     bench.arrive(3, 0, ClaimMode::Direct);
-    bench.submit(3, Need::Read, 6).rule().rule().submit(2, Need::Read, 7);
+    bench
+        .submit(3, RequiredAccess::Read, 6)
+        .rule()
+        .rule()
+        .submit(2, RequiredAccess::Read, 7);
     assert_eq!((bench.started, bench.failed), (vec![1, 2, 3, 6], vec![4, 5, 7]));
 }
 
 #[test]
 fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Remote), (2, ClaimMode::Local)]);
-    bench.submit(0, Need::Write, 1).rule();
+    bench.submit(0, RequiredAccess::Write, 1).rule();
     let present = std::mem::take(&mut bench.meta);
     bench.arrive(2, 1, ClaimMode::Remote);
     let mut old = std::mem::replace(&mut bench.meta, present);
-    bench.submit(2, Need::Write, 2).rule().submit(1, Need::Read, 3);
-    let ruling = old.judge(1, &bench.claim.take().unwrap(), None, false);
-    bench.tell(GuestEvent::Ruled(Ok(ruling)));
-    bench.submit(2, Need::Write, 4);
+    bench
+        .submit(2, RequiredAccess::Write, 2)
+        .rule()
+        .submit(1, RequiredAccess::Read, 3);
+    let ruling = old.decide_claim(1, &bench.claim.take().unwrap(), None, false);
+    bench.tell(GuestEvent::Ruling(Ok(ruling)));
+    bench.submit(2, RequiredAccess::Write, 4);
     assert_eq!((bench.started, bench.closed), (vec![1, 2, 4], vec![0]));
 }
 
@@ -214,12 +228,12 @@ fn a_carried_session_that_no_name_protects_claims_only_in_its_turn() {
         for later_turns in [0, 1] {
             let mut bench = Bench::new(shared, &[(name, mode)]);
             let carried = bench
-                .submit(0, Need::Write, 1)
+                .submit(0, RequiredAccess::Write, 1)
                 .rule()
                 .gate
-                .carried(SessionId(0))
+                .takeover_state(SessionId(0))
                 .unwrap();
-            bench.tell(GuestEvent::CarriedOut(SessionId(0)));
+            bench.tell(GuestEvent::TransferredOut(SessionId(0)));
             if name == 0 {
                 bench.rule();
             }
@@ -228,8 +242,8 @@ fn a_carried_session_that_no_name_protects_claims_only_in_its_turn() {
             bench.gate = Gate::new(ClientId([2; 16]), ClaimNumber(0));
             bench.meta.turn.0 += later_turns;
             bench.arrive(0, name, mode);
-            bench.tell(GuestEvent::CarriedIn(SessionId(0), carried));
-            bench.submit(0, Need::Write, 2);
+            bench.tell(GuestEvent::TransferredIn(SessionId(0), carried));
+            bench.submit(0, RequiredAccess::Write, 2);
             match later_turns {
                 0 => assert_eq!(bench.rule().started, [1, 2]),
                 _ => assert_eq!((bench.claim, bench.closed), (None, vec![0])),

@@ -16,15 +16,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use zeroize::Zeroizing;
 
-use super::limits::{ANSWER_BYTES_MAX, COMMAND_DEADLINE};
+use super::limits::{COMMAND_DEADLINE, OUTPUT_BYTES_MAX};
 
 /// Runs the command `line` to wrap `secret` under its key `name`. Returns the ticket to pass to [`unwrap`].
 pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<String, String> {
     let key = Zeroizing::new(BASE64.encode(&secret.0));
     let name = json!(name).to_string();
     let request = Zeroizing::new([r#"{"op":"wrap","kek":"#, &name, r#","key":""#, &key, "\"}\n"].concat());
-    let answer = run(line, &request, COMMAND_DEADLINE).await?;
-    match field(&answer, "wrapped") {
+    let response = run(line, &request, COMMAND_DEADLINE).await?;
+    match field(&response, "wrapped") {
         Some(ticket) if (1..=TICKET_BYTES_MAX).contains(&ticket.len()) => Ok(ticket.to_string()),
         _ => Err(format!(
             "its command must print JSON with `wrapped`, a text of 1 to {TICKET_BYTES_MAX} bytes"
@@ -35,16 +35,16 @@ pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<St
 /// Runs the command `line` to recover the secret for which it issued `ticket`.
 pub(super) async fn unwrap(line: &[String], name: &str, ticket: &str) -> Result<Kek, String> {
     let request = format!("{}\n", json!({ "op": "unwrap", "kek": name, "wrapped": ticket }));
-    let answer = run(line, &request, COMMAND_DEADLINE).await?;
+    let response = run(line, &request, COMMAND_DEADLINE).await?;
     let mut secret = Kek(Zeroizing::default());
-    match field(&answer, "key").map(|key| BASE64.decode_slice(&key, &mut *secret.0)) {
+    match field(&response, "key").map(|key| BASE64.decode_slice(&key, &mut *secret.0)) {
         Some(Ok(bytes)) if bytes == secret.0.len() => Ok(secret),
         _ => Err("its command must print JSON with `key`, 32 bytes in base64".to_string()),
     }
 }
 
-fn field(answer: &[u8], name: &str) -> Option<Zeroizing<String>> {
-    match serde_json::from_slice::<Value>(answer).ok()?.get_mut(name)?.take() {
+fn field(response: &[u8], name: &str) -> Option<Zeroizing<String>> {
+    match serde_json::from_slice::<Value>(response).ok()?.get_mut(name)?.take() {
         Value::String(text) => Some(Zeroizing::new(text)),
         _ => None,
     }
@@ -56,11 +56,11 @@ async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroi
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
     let child = command.process_group(0).spawn();
-    let mut running = Running(child.map_err(|error| format!("can't run {program}: {error}"))?);
+    let mut running = KeyCommand(child.map_err(|error| format!("can't run {program}: {error}"))?);
     // Preallocate, because growing the buffer would leave copies of the secret in freed memory.
-    let mut answer = Zeroizing::new(Vec::with_capacity(2 * ANSWER_BYTES_MAX));
-    match tokio::time::timeout(deadline, running.talk(request, &mut answer)).await {
-        Ok(Ok(status)) if status.success() => Ok(answer),
+    let mut response = Zeroizing::new(Vec::with_capacity(2 * OUTPUT_BYTES_MAX));
+    match tokio::time::timeout(deadline, running.communicate(request, &mut response)).await {
+        Ok(Ok(status)) if status.success() => Ok(response),
         Ok(Ok(status)) => Err(format!("{program} has failed with {status}; see its standard error")),
         Ok(Err(error)) => Err(format!("can't read the answer of {program}: {error}")),
         Err(_) => Err(format!(
@@ -70,23 +70,23 @@ async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroi
 }
 
 /// A key command running in its own process group. Dropping it before it has exited kills the whole group.
-struct Running(Child);
+struct KeyCommand(Child);
 
-impl Running {
-    async fn talk(&mut self, request: &str, answer: &mut Vec<u8>) -> io::Result<ExitStatus> {
+impl KeyCommand {
+    async fn communicate(&mut self, request: &str, response: &mut Vec<u8>) -> io::Result<ExitStatus> {
         let mut input = self.0.stdin.take().expect("it is a pipe");
         // If the command has exited without reading, its exit status is more informative than this error.
         let _ = input.write_all(request.as_bytes()).await;
         drop(input);
         let output = self.0.stdout.take().expect("it is a pipe");
-        if output.take(ANSWER_BYTES_MAX as u64 + 1).read_to_end(answer).await? > ANSWER_BYTES_MAX {
-            return Err(io::Error::other(format!("it has more than {ANSWER_BYTES_MAX} bytes")));
+        if output.take(OUTPUT_BYTES_MAX as u64 + 1).read_to_end(response).await? > OUTPUT_BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {OUTPUT_BYTES_MAX} bytes")));
         }
         self.0.wait().await
     }
 }
 
-impl Drop for Running {
+impl Drop for KeyCommand {
     fn drop(&mut self) {
         // `id` returns `None` once the child has been reaped, so this can't kill an unrelated process.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
@@ -100,17 +100,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_key_command_is_given_up() {
+    async fn an_unresponsive_key_command_is_given_up() {
         let line = ["sleep", "600"].map(String::from);
-        let words = run(&line, "", Duration::from_millis(50)).await.unwrap_err();
-        assert!(words.starts_with("sleep has not answered within 50ms"), "{words}");
+        let message = run(&line, "", Duration::from_millis(50)).await.unwrap_err();
+        assert!(message.starts_with("sleep has not answered within 50ms"), "{message}");
     }
 
     #[tokio::test]
     async fn a_key_command_that_is_given_up_ends_with_its_children() {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 120 & echo; wait"]).stdout(Stdio::piped());
-        let mut running = Running(command.process_group(0).spawn().unwrap());
+        let mut running = KeyCommand(command.process_group(0).spawn().unwrap());
         let mut output = running.0.stdout.take().unwrap();
         output.read_u8().await.unwrap();
         drop(running);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use cairn_api::{ClientError, Code, MetaClient, admin};
 pub use cairn_crypt::Kek;
-use cairn_crypt::{Owner, VolumeKey, Wrapping};
+use cairn_crypt::{KeyOwner, VolumeKey, WrappedKey};
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{random, secret_file};
 
@@ -56,7 +56,7 @@ impl Keks {
         let mut tries = 1;
         loop {
             let seen = get_volume(meta, volume).await?;
-            let keeper = self.keeper(Owner { cluster, volume }, &seen.name);
+            let keeper = self.key_wrapper(KeyOwner { cluster, volume }, &seen.name);
             let keyless = StoredKey {
                 kek: kek.to_string(),
                 wrapped: Vec::new(),
@@ -75,7 +75,7 @@ impl Keks {
             };
             match meta.rekey_volume(request).await {
                 Err(error) if error.code == Code::StaleKey && tries < STORE_TRIES => tries += 1,
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -87,8 +87,8 @@ impl Keks {
     /// A human-readable reason why the KEK is unavailable.
     pub async fn for_wrapping(&self, name: &str) -> Result<(Kek, String), String> {
         match self.find(name).await? {
-            Found::Kek(kek) => Ok((kek, String::new())),
-            Found::Command(line) => {
+            ResolvedKek::Kek(kek) => Ok((kek, String::new())),
+            ResolvedKek::Command(line) => {
                 let kek = Kek(random());
                 let ticket = command::wrap(&line, name, &kek).await?;
                 Ok((kek, ticket))
@@ -102,31 +102,31 @@ impl Keks {
     /// A human-readable reason why the KEK is unavailable.
     pub async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek, String> {
         match (self.find(name).await?, ticket) {
-            (Found::Kek(kek), "") => Ok(kek),
-            (Found::Kek(_), _) => Err("it was a `command` when it was first used: name that command".into()),
-            (Found::Command(_), "") => Err("it was a `file` when it was first used: name that file".into()),
-            (Found::Command(line), ticket) => command::unwrap(&line, name, ticket).await,
+            (ResolvedKek::Kek(kek), "") => Ok(kek),
+            (ResolvedKek::Kek(_), _) => Err("it was a `command` when it was first used: name that command".into()),
+            (ResolvedKek::Command(_), "") => Err("it was a `file` when it was first used: name that file".into()),
+            (ResolvedKek::Command(line), ticket) => command::unwrap(&line, name, ticket).await,
         }
     }
 
-    pub(crate) fn keeper<'a>(&'a self, owner: Owner, name: &'a str) -> Keeper<'a> {
-        Keeper {
+    pub(crate) fn key_wrapper<'a>(&'a self, owner: KeyOwner, name: &'a str) -> KeyWrapper<'a> {
+        KeyWrapper {
             keys: self,
             owner,
             name,
         }
     }
 
-    async fn find(&self, kek: &str) -> Result<Found, String> {
+    async fn find(&self, kek: &str) -> Result<ResolvedKek, String> {
         let lookup = self.0.clone();
         let kek = kek.to_string();
         let found = tokio::task::spawn_blocking(move || match lookup(&kek)? {
             None => Err(format!(
                 "add [keys.{kek}] with its `file` or `command` to the configuration"
             )),
-            Some(KekSource::Given(kek)) => Ok(Found::Kek(kek)),
-            Some(KekSource::File(path)) => read(&path).map(Found::Kek),
-            Some(KekSource::Command(line)) => Ok(Found::Command(line)),
+            Some(KekSource::Given(kek)) => Ok(ResolvedKek::Kek(kek)),
+            Some(KekSource::File(path)) => read(&path).map(ResolvedKek::Kek),
+            Some(KekSource::Command(line)) => Ok(ResolvedKek::Command(line)),
         });
         found.await.map_err(|error| error.to_string())?
     }
@@ -152,7 +152,7 @@ impl fmt::Debug for Keks {
 }
 
 /// A resolved key source: the key-encryption key itself, or the command that provides it.
-enum Found {
+enum ResolvedKek {
     Kek(Kek),
     Command(Vec<String>),
 }
@@ -163,14 +163,14 @@ fn read(path: &Path) -> Result<Kek, String> {
 }
 
 /// Wraps and unwraps the key of one volume. All its errors have [`Code::KeyUnavailable`].
-pub(crate) struct Keeper<'a> {
+pub(crate) struct KeyWrapper<'a> {
     keys: &'a Keks,
-    owner: Owner,
+    owner: KeyOwner,
     /// The volume's name, for error messages.
     name: &'a str,
 }
 
-impl Keeper<'_> {
+impl KeyWrapper<'_> {
     /// Generates a new volume key, and wraps it under the key-encryption key named `kek`.
     pub(crate) async fn draft(&self, kek: &str) -> Result<Draft, ClientError> {
         let key = VolumeKey::new(&random());
@@ -189,7 +189,7 @@ impl Keeper<'_> {
         let (kek, ticket) = self.keys.for_wrapping(name).await.map_err(unavailable)?;
         let stored = StoredKey {
             kek: name.to_string(),
-            wrapped: Wrapping::new(key, self.owner, &kek, ticket, *random()).encode(),
+            wrapped: WrappedKey::new(key, self.owner, &kek, ticket, *random()).encode(),
         };
         // Verify the round trip, because a key that can't be unwrapped would make the volume unreadable.
         self.open(&stored).await?;
@@ -197,7 +197,7 @@ impl Keeper<'_> {
     }
 
     async fn try_open(&self, stored: &StoredKey) -> Result<VolumeKey, String> {
-        let wrapping = Wrapping::decode(&stored.wrapped);
+        let wrapping = WrappedKey::decode(&stored.wrapped);
         let wrapping = wrapping.ok_or("this version can't read the wrapped key: upgrade the client")?;
         let kek = self.keys.for_unwrapping(&stored.kek, wrapping.ticket()).await?;
         let wrong = "this host has a different key of that name: give it the right one";
@@ -246,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    const OWNER: Owner = Owner {
+    const OWNER: KeyOwner = KeyOwner {
         cluster: ClusterId([1; 16]),
         volume: VolumeId(2),
     };
@@ -262,12 +262,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, mode, text: &str| {
             let path = dir.path().join(name);
-            cairn_trust::whole_file::write(&path, mode, text).unwrap();
+            cairn_trust::atomic_file::write(&path, mode, text).unwrap();
             Keks::from_iter([("a", KekSource::File(path))])
         };
         let right = "ab".repeat(32);
         let draft = file("right", 0o600, &right)
-            .keeper(OWNER, "vm1")
+            .key_wrapper(OWNER, "vm1")
             .draft("a")
             .await
             .unwrap();
@@ -278,10 +278,10 @@ mod tests {
             (file("short", 0o600, "ab"), "64 hexadecimal digits"),
             (script(ECHO), "it was a `file`"),
         ];
-        for (keys, words) in cases {
-            let error = keys.keeper(OWNER, "vm1").open(&draft.stored).await.unwrap_err();
+        for (keys, message) in cases {
+            let error = keys.key_wrapper(OWNER, "vm1").open(&draft.stored).await.unwrap_err();
             assert!(
-                error.code == Code::KeyUnavailable && error.message.contains(words),
+                error.code == Code::KeyUnavailable && error.message.contains(message),
                 "{error}"
             );
         }
@@ -289,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_command_that_returns_its_key_wraps_anything() {
-        script(ECHO).keeper(OWNER, "vm1").draft("a").await.unwrap();
+        script(ECHO).key_wrapper(OWNER, "vm1").draft("a").await.unwrap();
         let forgets = format!(r#"echo '{{"wrapped":"x","key":"{}="}}'"#, "A".repeat(43));
         let long = format!(r#"echo '{{"wrapped":"{}"}}'"#, "x".repeat(1000));
         let cases = [
@@ -300,9 +300,9 @@ mod tests {
             ("exit 3", "exit status: 3"),
             ("exec yes", "more than"),
         ];
-        for (text, words) in cases {
-            let error = script(text).keeper(OWNER, "vm1").draft("a").await.unwrap_err();
-            assert!(error.message.contains(words), "{text}: {error}");
+        for (text, message) in cases {
+            let error = script(text).key_wrapper(OWNER, "vm1").draft("a").await.unwrap_err();
+            assert!(error.message.contains(message), "{text}: {error}");
         }
     }
 }

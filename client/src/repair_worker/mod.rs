@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use self::limits::TICK;
 use self::plan::Plan;
-use crate::driver::{RepairEnded, Running, Settings, describe_id};
+use crate::driver::{DriverHandle, RepairOutcome, Settings, describe_id};
 
 /// An assignment from the metadata servers to repair one volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +46,7 @@ pub struct Tasks {
 
 /// The client that attaches volumes for repair. Started with the first task.
 struct Client {
-    running: std::sync::Arc<Running>,
+    running: std::sync::Arc<DriverHandle>,
     node_id: u64,
 }
 
@@ -56,7 +56,7 @@ struct Client {
 pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, shutdown: impl Future<Output = ()>) {
     let mut repair_worker = RepairWorker {
         meta,
-        words: format!("repair worker on node {name}"),
+        description: format!("repair worker on node {name}"),
         tasks,
         began: tokio::time::Instant::now(),
         plan: Plan::default(),
@@ -77,12 +77,12 @@ pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, 
 
 struct RepairWorker {
     meta: MetaClient,
-    words: String,
+    description: String,
     tasks: watch::Receiver<Tasks>,
     began: tokio::time::Instant,
     plan: Plan,
     client: Option<Client>,
-    work: JoinSet<(VolumeId, RepairEnded)>,
+    work: JoinSet<(VolumeId, RepairOutcome)>,
 }
 
 impl RepairWorker {
@@ -103,10 +103,10 @@ impl RepairWorker {
                     if changed.is_err() {
                         return;
                     }
-                    let told = self.tasks.borrow_and_update().clone();
-                    self.plan.told(self.now(), &told.tasks);
+                    let assigned = self.tasks.borrow_and_update().clone();
+                    self.plan.update(self.now(), &assigned.tasks);
                 }
-                () = tokio::time::sleep(TICK), if self.plan.wake().is_some() => {}
+                () = tokio::time::sleep(TICK), if self.plan.next_start().is_some() => {}
             }
             while let Some(volume) = self.plan.begin(self.now()) {
                 self.begin(volume).await;
@@ -123,13 +123,13 @@ impl RepairWorker {
             let described = tokio::select! {
                 described = describe_id(&meta, volume) => described,
                 // The client is shutting down, so the volume can no longer be attached.
-                _ = running.ended() => return (volume, RepairEnded { granted: None }),
+                _ = running.ended() => return (volume, RepairOutcome { granted: None }),
             };
             let ended = match described {
                 Ok(description) => running.repair(description).await,
                 Err(error) => {
                     tracing::info!(volume = volume.0, %error, "can't repair a volume");
-                    RepairEnded { granted: None }
+                    RepairOutcome { granted: None }
                 }
             };
             (volume, ended)
@@ -137,12 +137,12 @@ impl RepairWorker {
     }
 
     /// Returns the running client, starting a new one if there is none or if the node has been assigned a new id.
-    async fn client(&mut self) -> Option<std::sync::Arc<Running>> {
+    async fn client(&mut self) -> Option<std::sync::Arc<DriverHandle>> {
         let node_id = self.tasks.borrow().node_id;
         if let Some(client) = self
             .client
             .as_ref()
-            .filter(|client| client.node_id == node_id && !client.running.is_over())
+            .filter(|client| client.node_id == node_id && !client.running.has_ended())
         {
             return Some(client.running.clone());
         }
@@ -150,7 +150,7 @@ impl RepairWorker {
             node_id,
             ..Settings::default()
         };
-        let started = Running::start(self.meta.clone(), &self.words, settings, Vec::new());
+        let started = DriverHandle::start(self.meta.clone(), &self.description, settings, Vec::new());
         match started.await {
             Ok(running) => {
                 let running = std::sync::Arc::new(running);
@@ -183,15 +183,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let core = ClientCore::new(CoreConfig {
             cluster: ClusterId([1; 16]),
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,
         });
-        let mut bootstrap = cairn_meta::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+        let mut bootstrap = cairn_meta::Bootstrap::new(1, &unresponsive.local_addr().unwrap().to_string()).unwrap();
         let credential = bootstrap.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
-        let (running, _questions) = spawn(
+        let (running, _endpoints) = spawn(
             vec![core],
             cairn_trust::Identity::new(&credential),
             &Settings::default(),
@@ -201,7 +201,7 @@ mod tests {
         let running = Arc::new(running);
         let mut repair_worker = RepairWorker {
             meta: MetaClient::of(&credential),
-            words: String::new(),
+            description: String::new(),
             tasks: watch::channel(Tasks::default()).1,
             began: tokio::time::Instant::now(),
             plan: Plan::default(),
@@ -215,6 +215,6 @@ mod tests {
         running.stop();
         let ended = tokio::time::timeout(Duration::from_secs(5), repair_worker.work.join_next()).await;
         let ended = ended.expect("it waits for them").unwrap().unwrap();
-        assert_eq!(ended, (VolumeId(1), RepairEnded { granted: None }));
+        assert_eq!(ended, (VolumeId(1), RepairOutcome { granted: None }));
     }
 }

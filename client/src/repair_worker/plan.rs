@@ -10,7 +10,7 @@ use super::limits::{HELD_MAX, RETRY_PAUSE, TASKS_MAX};
 
 /// The state of a repair task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum TaskState {
     /// The task may start at this time.
     Due(Time),
     /// The volume is being attached or repaired.
@@ -24,24 +24,24 @@ enum Step {
 /// released.
 #[derive(Debug, Default)]
 pub struct Plan {
-    tasks: BTreeMap<VolumeId, (Generation, Step)>,
+    tasks: BTreeMap<VolumeId, (Generation, TaskState)>,
 }
 
 impl Plan {
     /// Updates the plan from the current list of assigned `tasks`. A running task continues even if it is missing from
     /// the list: a new metadata leader learns of it from its reports, and then decides whether it is still wanted.
-    pub fn told(&mut self, now: Time, tasks: &[Task]) {
+    pub fn update(&mut self, now: Time, tasks: &[Task]) {
         let tasks = &tasks[..tasks.len().min(TASKS_MAX)];
         self.tasks
-            .retain(|volume, (_, step)| *step == Step::Working || tasks.iter().any(|task| task.volume == *volume));
+            .retain(|volume, (_, step)| *step == TaskState::Working || tasks.iter().any(|task| task.volume == *volume));
         for task in tasks {
             let seen = task.generation_seen;
-            let (known, step) = self.tasks.entry(task.volume).or_insert((seen, Step::Due(now)));
+            let (known, step) = self.tasks.entry(task.volume).or_insert((seen, TaskState::Due(now)));
             *known = seen.max(*known);
-            if let Step::Done(granted) = step
+            if let TaskState::Done(granted) = step
                 && seen >= *granted
             {
-                *step = Step::Due(now);
+                *step = TaskState::Due(now);
             }
         }
     }
@@ -49,13 +49,13 @@ impl Plan {
     /// Starts the next task that is due, and returns its volume. `None` if none is due, or `HELD_MAX` tasks are
     /// running.
     pub fn begin(&mut self, now: Time) -> Option<VolumeId> {
-        let working = self.tasks.values().filter(|(_, step)| *step == Step::Working);
+        let working = self.tasks.values().filter(|(_, step)| *step == TaskState::Working);
         if working.count() >= HELD_MAX {
             return None;
         }
         let mut due = self.tasks.iter_mut();
-        let (volume, (_, step)) = due.find(|(_, (_, step))| matches!(step, Step::Due(at) if *at <= now))?;
-        *step = Step::Working;
+        let (volume, (_, step)) = due.find(|(_, (_, step))| matches!(step, TaskState::Due(at) if *at <= now))?;
+        *step = TaskState::Working;
         Some(*volume)
     }
 
@@ -68,18 +68,18 @@ impl Plan {
     pub fn ended(&mut self, now: Time, volume: VolumeId, granted: Option<Generation>) {
         if let Some((seen, step)) = self.tasks.get_mut(&volume) {
             *step = match granted {
-                Some(generation) if *seen >= generation => Step::Due(now),
-                Some(generation) => Step::Done(generation),
-                None => Step::Due(now + RETRY_PAUSE),
+                Some(generation) if *seen >= generation => TaskState::Due(now),
+                Some(generation) => TaskState::Done(generation),
+                None => TaskState::Due(now + RETRY_PAUSE),
             };
         }
     }
 
     /// Returns the earliest start time of a waiting task, if any.
-    pub fn wake(&self) -> Option<Time> {
+    pub fn next_start(&self) -> Option<Time> {
         let due = self.tasks.values().filter_map(|(_, step)| match step {
-            Step::Due(at) => Some(*at),
-            Step::Working | Step::Done(_) => None,
+            TaskState::Due(at) => Some(*at),
+            TaskState::Working | TaskState::Done(_) => None,
         });
         due.min()
     }
@@ -105,65 +105,65 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_begun_once_however_often_it_is_told_and_again_when_it_is_given_anew() {
+    fn a_task_starts_once_however_often_it_is_listed_and_again_when_reassigned() {
         let mut plan = Plan::default();
         for second in 0..3 {
-            plan.told(at(second), &[task(7, 4)]);
+            plan.update(at(second), &[task(7, 4)]);
             assert_eq!(plan.begin(at(second)), (second == 0).then_some(VolumeId(7)));
         }
         plan.ended(at(3), VolumeId(7), Some(generation(5)));
-        plan.told(at(4), &[task(7, 4)]);
+        plan.update(at(4), &[task(7, 4)]);
         assert_eq!(plan.begin(at(4)), None, "meta has not heard yet that it is done");
-        plan.told(at(5), &[]);
-        plan.told(at(6), &[task(7, 5)]);
+        plan.update(at(5), &[]);
+        plan.update(at(6), &[task(7, 5)]);
         assert_eq!(plan.begin(at(6)), Some(VolumeId(7)));
         plan.ended(at(7), VolumeId(7), Some(generation(6)));
-        plan.told(at(8), &[task(7, 9)]);
+        plan.update(at(8), &[task(7, 9)]);
         assert_eq!(plan.begin(at(8)), Some(VolumeId(7)), "a guest had it in between");
     }
 
     #[test]
-    fn a_task_that_is_given_anew_before_the_one_before_has_ended_is_begun_then() {
+    fn a_task_reassigned_while_running_starts_when_the_earlier_run_ends() {
         let mut plan = Plan::default();
-        plan.told(at(0), &[task(7, 3)]);
+        plan.update(at(0), &[task(7, 3)]);
         plan.begin(at(0)).unwrap();
         // It was granted generation 4; a guest took the volume with 5, and has given it back.
-        plan.told(at(1), &[task(7, 5)]);
-        plan.told(at(1), &[task(7, 5)]);
+        plan.update(at(1), &[task(7, 5)]);
+        plan.update(at(1), &[task(7, 5)]);
         assert_eq!(plan.begin(at(1)), None, "it is under way");
         plan.ended(at(2), VolumeId(7), Some(generation(4)));
         assert_eq!(plan.begin(at(2)), Some(VolumeId(7)));
         plan.ended(at(3), VolumeId(7), Some(generation(6)));
-        assert_eq!((plan.begin(at(3)), plan.wake()), (None, None));
+        assert_eq!((plan.begin(at(3)), plan.next_start()), (None, None));
     }
 
     #[test]
     fn what_can_not_be_had_is_tried_again_after_a_while_for_as_long_as_it_is_wanted() {
         let mut plan = Plan::default();
-        plan.told(at(0), &[task(7, 4)]);
+        plan.update(at(0), &[task(7, 4)]);
         plan.begin(at(0)).unwrap();
         plan.ended(at(1), VolumeId(7), None);
-        plan.told(at(2), &[task(7, 4)]);
+        plan.update(at(2), &[task(7, 4)]);
         assert_eq!(plan.begin(at(2)), None);
-        assert_eq!(plan.wake(), Some(at(1) + RETRY_PAUSE));
+        assert_eq!(plan.next_start(), Some(at(1) + RETRY_PAUSE));
         assert_eq!(plan.begin(at(1) + RETRY_PAUSE), Some(VolumeId(7)));
         plan.ended(at(20), VolumeId(7), None);
-        plan.told(at(21), &[]);
-        assert_eq!((plan.begin(at(100)), plan.wake()), (None, None));
+        plan.update(at(21), &[]);
+        assert_eq!((plan.begin(at(100)), plan.next_start()), (None, None));
     }
 
     #[test]
     fn a_volume_that_is_held_stays_so_when_a_new_leader_does_not_know_of_it_and_few_are_held_at_a_time() {
         let mut plan = Plan::default();
         let tasks: Vec<Task> = (1..=4).map(|volume| task(volume, 1)).collect();
-        plan.told(at(0), &tasks);
+        plan.update(at(0), &tasks);
         let begun: Vec<_> = std::iter::from_fn(|| plan.begin(at(0))).collect();
         assert_eq!(begun.len(), HELD_MAX);
-        plan.told(at(1), &[]);
-        plan.told(at(2), &tasks[..1]);
+        plan.update(at(1), &[]);
+        plan.update(at(2), &tasks[..1]);
         assert_eq!(plan.begin(at(2)), None, "it is under way");
         plan.ended(at(3), begun[0], Some(generation(2)));
-        plan.told(at(4), &tasks);
+        plan.update(at(4), &tasks);
         assert!(plan.begin(at(4)).is_some_and(|next| !begun.contains(&next)));
     }
 }

@@ -128,7 +128,7 @@ pub enum VolumeError {
 
 /// Byte counters that show how effective read-ahead is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct AheadBytes {
+pub struct ReadAheadBytes {
     /// Number of bytes that were read ahead.
     pub read: u64,
     /// Number of read-ahead bytes that were returned to guests.

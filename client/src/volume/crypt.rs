@@ -29,7 +29,7 @@ pub enum Encryption {
 pub struct StoredKey {
     /// Name of the key-encryption key under which the volume's key is wrapped.
     pub kek: String,
-    /// An encoded [`cairn_crypt::Wrapping`]. Empty while the volume has no key.
+    /// An encoded [`cairn_crypt::WrappedKey`]. Empty while the volume has no key.
     pub wrapped: Vec<u8>,
 }
 
@@ -57,7 +57,7 @@ impl Encryption {
             Encryption::Locked(_) | Encryption::Drafted(_) => panic!("a write of {range:?} has not waited for the key"),
         };
         assert_eq!(plain.len(), range.bytes());
-        let mut encrypted = BlockBuf::to_be_filled(range.count() as usize);
+        let mut encrypted = BlockBuf::for_overwrite(range.count() as usize);
         for ((plain, out), index) in blocks(&plain).iter().zip(encrypted.as_chunks_mut().0).zip(0..) {
             key.encrypt(range.volume_block(index), plain, out);
         }
@@ -76,7 +76,7 @@ impl Encryption {
             // No holder writes before the volume has a key.
             Encryption::Locked(_) | Encryption::Drafted(_) => return Err(OpError::Damaged),
         };
-        let mut plain = BlockBuf::to_be_filled(count);
+        let mut plain = BlockBuf::for_overwrite(count);
         let mut encrypted = read.bytes.iter().flat_map(|piece| blocks(piece));
         for ((_, index), out) in with_data.zip(plain.as_chunks_mut().0) {
             let block = encrypted.next().expect("each block with data has its bytes");

@@ -18,12 +18,12 @@ pub struct VolumeLimits {
     /// Number of queued operations at which `has_room` becomes false, so that the export stops submitting.
     pub waiting_max: usize,
     /// Settings for read-ahead.
-    pub ahead: AheadLimits,
+    pub ahead: ReadAheadLimits,
 }
 
 /// Settings for reading ahead of a guest that reads sequentially.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AheadLimits {
+pub struct ReadAheadLimits {
     /// Size of one read-ahead request in bytes: a power of two, from one block to 1 MiB. Read-ahead starts after the
     /// guest has read this many bytes sequentially.
     pub window_bytes: u64,
@@ -44,7 +44,7 @@ impl VolumeLimits {
         pieces_max: 1024,
         pieces_of_op_max: 64,
         waiting_max: 64,
-        ahead: AheadLimits {
+        ahead: ReadAheadLimits {
             window_bytes: 256 << 10,
             bytes_max: 1 << 20,
             ending_bytes: 64 << 10,
@@ -76,7 +76,7 @@ pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
 
 /// Maximum number of read-ahead requests in flight per volume.
 pub const WINDOWS_READING_MAX: usize = 8;
-/// Length of the read-ahead pause after a guest had a deep queue, in multiples of [`AheadLimits::bytes_max`] read
+/// Length of the read-ahead pause after a guest had a deep queue, in multiples of [`ReadAheadLimits::bytes_max`] read
 /// sequentially.
 pub const AHEAD_PAUSE_FACTOR: u64 = 8;
 

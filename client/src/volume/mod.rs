@@ -4,18 +4,18 @@
 //! after the other. A piece that writes part of a block first reads the block, and then writes all of it (rule 15). A
 //! piece of zeroes first checks whether its blocks are already blank, and if so writes nothing (rule 54).
 //!
-//! Reading order: [`api`] (the interface to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
-//! (conversion between blocks and bytes), `ahead` (read-ahead), `full` (waiting for free space), `throttle` (rate
-//! limits), [`crypt`] (encryption).
+//! Reading order: [`api`] (the interface to exports), `piece` (splitting), `range_lock` (overlaps), this file, `assemble`
+//! (conversion between blocks and bytes), `read_ahead` (read-ahead), `no_space` (waiting for free space), `throttle`
+//! (rate limits), [`crypt`] (encryption).
 
-mod ahead;
 pub mod api;
 mod assemble;
 pub mod crypt;
-mod full;
 pub mod limits;
-mod order;
+mod no_space;
 mod piece;
+mod range_lock;
+mod read_ahead;
 mod throttle;
 
 use std::collections::VecDeque;
@@ -27,19 +27,19 @@ use cairn_proto::checksum::{block_checksum, range_checksums};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
-use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome};
+use cairn_proto::replication::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use slab::Slab;
 use smallvec::SmallVec;
 
-use self::ahead::{Found, ReadAhead};
-use self::api::{AheadBytes, OP_BYTES_MAX, OpId, VolumeError, VolumeOp, VolumeReply};
+use self::api::{OP_BYTES_MAX, OpId, ReadAheadBytes, VolumeError, VolumeOp, VolumeReply};
 use self::assemble::{extents, merge, trimmed};
 use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
-use self::order::Order;
-use self::piece::{Span, Work};
+use self::piece::{AccessKind, Span};
+use self::range_lock::RangeLock;
+use self::read_ahead::{CacheLookup, ReadAhead};
 
 /// An output of the volume layer, to be routed by its owner.
 #[derive(Clone, Debug)]
@@ -89,7 +89,7 @@ pub struct VolumeLayer {
     /// Operations waiting for a permit, in order, each with its submission time.
     waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
-    parked: full::Parked,
+    parked: no_space::ParkedWrites,
     /// The rate limiter; `None` if the volume has no rate limits.
     throttle: Option<Box<throttle::Throttle>>,
     /// Admitted operations that are not yet completely split into pieces, in order.
@@ -97,7 +97,7 @@ pub struct VolumeLayer {
     pieces: Slab<Piece>,
     /// The purpose of each operation in flight at the coordinator, keyed by its `OpToken`.
     parts: Slab<Part>,
-    order: Order,
+    range_lock: RangeLock,
     ahead: ReadAhead,
     /// Read pieces that wait for a read-ahead of their blocks to finish.
     window_waiters: Vec<PieceKey>,
@@ -120,7 +120,7 @@ struct PieceKey(usize);
 struct Op {
     id: OpId,
     since: Time,
-    work: Work,
+    work: AccessKind,
     start: u64,
     end: u64,
     /// Byte offset in the volume at which the next piece starts.
@@ -164,7 +164,7 @@ struct Piece {
 #[derive(Clone, Copy, Debug)]
 enum Part {
     /// The piece's own read, write or status query.
-    Whole(PieceKey),
+    Main(PieceKey),
     /// The check whether the blocks of a zeroing piece are already blank.
     Blank(PieceKey),
     /// The read of a block that the piece overwrites only partly.
@@ -191,12 +191,12 @@ impl VolumeLayer {
             now: Time::ZERO,
             waiting: VecDeque::new(),
             ops: Slab::new(),
-            parked: full::Parked::default(),
+            parked: no_space::ParkedWrites::default(),
             throttle: None,
             unsplit: VecDeque::new(),
             pieces: Slab::new(),
             parts: Slab::new(),
-            order: Order::default(),
+            range_lock: RangeLock::default(),
             ahead: ReadAhead::new(limits.ahead),
             window_waiters: Vec::new(),
             planted,
@@ -219,7 +219,7 @@ impl VolumeLayer {
     /// Returns whether the operation of `token` was accepted before a [`shrink`](Self::shrink) and now extends past the
     /// end of the volume. If so, it fails as invalid, regardless of the errors of its parts.
     pub(crate) fn refuses(&mut self, token: OpToken) -> bool {
-        let Some(Part::Whole(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
+        let Some(Part::Main(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
         else {
             return false;
         };
@@ -301,7 +301,7 @@ impl VolumeLayer {
     }
 
     /// Returns and resets the counts of bytes read ahead and of those used by the guest.
-    pub fn take_ahead_bytes(&mut self) -> AheadBytes {
+    pub fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes {
         self.ahead.take_bytes()
     }
 
@@ -360,7 +360,7 @@ impl VolumeLayer {
             && let Some(part) = self.parts.get(token.0 as usize)
         {
             let range = match *part {
-                Part::Whole(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
+                Part::Main(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
                 Part::Before(_, block) => block,
                 Part::Ahead(window) => window.blocks(),
             };
@@ -371,7 +371,7 @@ impl VolumeLayer {
 
     /// Converts plaintext blocks read from a clone's origin, a prefix of `range`, into this volume's stored form:
     /// encrypts them and recomputes their checksums.
-    pub(crate) fn make_own(&self, range: BlockRange, read: &mut ReadOutcome) {
+    pub(crate) fn to_stored_form(&self, range: BlockRange, read: &mut ReadOutcome) {
         let plain = std::mem::take(&mut read.bytes);
         let mut data = plain
             .iter()
@@ -395,12 +395,12 @@ impl VolumeLayer {
             return;
         };
         match (part, result) {
-            (Part::Whole(piece), Ok(outcome)) => self.piece_done(piece, outcome),
+            (Part::Main(piece), Ok(outcome)) => self.piece_done(piece, outcome),
             (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.before_read(piece, block, &read),
             (Part::Before(..), Ok(outcome)) => panic!("a read ended as {outcome:?}"),
             (Part::Blank(piece), Ok(Outcome::Blank(true))) => self.end_piece(piece, None),
             (Part::Blank(piece), Ok(_)) => self.read_partial_blocks(piece),
-            (Part::Whole(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
+            (Part::Main(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
             (Part::Before(piece, _), Err(error)) => self.before_failed(piece, error),
             (Part::Ahead(window), Ok(Outcome::Read(read))) => self.end_window(token, window, Some(read)),
             // Ignore a failed read-ahead: the guest's own read will report any error.
@@ -416,7 +416,7 @@ impl VolumeLayer {
         self.ahead.forbid();
         for (token, part) in std::mem::take(&mut self.parts) {
             match part {
-                Part::Whole(piece) => self.ask_piece(piece),
+                Part::Main(piece) => self.submit_piece(piece),
                 Part::Blank(piece) => self.start_piece(piece),
                 Part::Before(_, range) => self.start(part, Operation::Read { range }),
                 Part::Ahead(window) => self.end_window(OpToken(token as u64), window, None),
@@ -431,7 +431,7 @@ impl VolumeLayer {
         self.pieces.clear();
         self.keyless.clear();
         self.unsplit.clear();
-        self.order = Order::default();
+        self.range_lock = RangeLock::default();
         self.ahead.forbid();
         self.window_waiters.clear();
         self.op_bytes = 0;
@@ -522,7 +522,7 @@ impl VolumeLayer {
             let range = window.blocks();
             // Skip a window rather than wait for its blocks. That could deadlock: a read waits for the window, which
             // waits for a write, which waits for that read.
-            if self.order.enter_ahead(range) {
+            if self.range_lock.try_acquire_ahead(range) {
                 let token = OpToken(self.parts.insert(Part::Ahead(window)) as u64);
                 self.output
                     .push_back(Output::Start(token, Operation::ReadAhead { range }));
@@ -536,9 +536,9 @@ impl VolumeLayer {
     fn end_window(&mut self, token: OpToken, window: Span, read: Option<ReadOutcome>) {
         self.ahead.ended(token, read.map(|read| trimmed(window, read)));
         let mut next = Vec::new();
-        self.order.leave(None, window.blocks(), |piece| next.push(piece));
+        self.range_lock.release(None, window.blocks(), |piece| next.push(piece));
         for piece in std::mem::take(&mut self.window_waiters) {
-            self.ask_piece(piece);
+            self.submit_piece(piece);
         }
         for piece in next {
             self.start_piece(piece);
@@ -548,20 +548,28 @@ impl VolumeLayer {
     fn start_op(&mut self, id: OpId, request: VolumeOp, since: Time, permit_bytes: u64) {
         let listed_max = |offset| STATUS_CHUNKS_MAX * CHUNK_BYTES - offset % CHUNK_BYTES;
         let (work, start, length) = match request {
-            VolumeOp::Read { offset, length } => (Work::Read, offset, u64::from(length)),
+            VolumeOp::Read { offset, length } => (AccessKind::Read, offset, u64::from(length)),
             VolumeOp::Write { offset, data } => {
                 let length = data.len() as u64;
-                (Work::Write(data), offset, length)
+                (AccessKind::Write(data), offset, length)
             }
-            VolumeOp::Discard { offset, length } => (Work::Discard, offset, length),
+            VolumeOp::Discard { offset, length } => (AccessKind::Discard, offset, length),
             VolumeOp::WriteZeroes {
                 offset,
                 length,
                 may_discard,
-            } => (if may_discard { Work::Discard } else { Work::Zero }, offset, length),
-            VolumeOp::BlockStatus { offset, length } => (Work::Status, offset, length.min(listed_max(offset))),
+            } => (
+                if may_discard {
+                    AccessKind::Discard
+                } else {
+                    AccessKind::Zero
+                },
+                offset,
+                length,
+            ),
+            VolumeOp::BlockStatus { offset, length } => (AccessKind::Status, offset, length.min(listed_max(offset))),
             VolumeOp::Changes { offset, length, above } => {
-                (Work::Changes(above), offset, length.min(listed_max(offset)))
+                (AccessKind::Changes(above), offset, length.min(listed_max(offset)))
             }
             VolumeOp::Flush => unreachable!("answered at once"),
         };
@@ -614,11 +622,11 @@ impl VolumeLayer {
             op.made += 1;
             op.active += 1;
             match op.work {
-                Work::Read => op.read.push(Vec::new()),
-                Work::Status | Work::Changes(_) => op.status.push(Vec::new()),
-                Work::Write(_) | Work::Zero | Work::Discard => {}
+                AccessKind::Read => op.read.push(Vec::new()),
+                AccessKind::Status | AccessKind::Changes(_) => op.status.push(Vec::new()),
+                AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard => {}
             }
-            let exclusive = !matches!(op.work, Work::Read | Work::Status | Work::Changes(_));
+            let exclusive = !matches!(op.work, AccessKind::Read | AccessKind::Status | AccessKind::Changes(_));
             if exclusive && !self.planted.is(Planted::AheadAfterWrite) {
                 self.ahead.forget(span);
             }
@@ -630,7 +638,7 @@ impl VolumeLayer {
                 before: Vec::new(),
             };
             let piece = PieceKey(self.pieces.insert(piece));
-            if self.order.enter(piece, span.blocks(), exclusive) {
+            if self.range_lock.acquire(piece, span.blocks(), exclusive) {
                 self.start_piece(piece);
             }
         }
@@ -640,10 +648,10 @@ impl VolumeLayer {
     fn start_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         match &self.ops[piece.op.0].work {
-            Work::Read | Work::Status | Work::Changes(_) => self.ask_piece(key),
-            Work::Write(_) => self.read_partial_blocks(key),
+            AccessKind::Read | AccessKind::Status | AccessKind::Changes(_) => self.submit_piece(key),
+            AccessKind::Write(_) => self.read_partial_blocks(key),
             // Check partial blocks too: most zero ranges from `qemu-img convert` begin and end inside a block.
-            Work::Zero | Work::Discard => self.start(
+            AccessKind::Zero | AccessKind::Discard => self.start(
                 Part::Blank(key),
                 Operation::Blank {
                     range: piece.span.blocks(),
@@ -657,7 +665,7 @@ impl VolumeLayer {
         let piece = self.pieces.get_mut(key.0).expect("a piece whose turn it is");
         let partial = piece.span.partial_blocks();
         if partial.is_empty() {
-            return self.ask_piece(key);
+            return self.submit_piece(key);
         }
         piece.reading = partial.len();
         for range in partial {
@@ -666,24 +674,24 @@ impl VolumeLayer {
     }
 
     /// Issues the piece's own operation to the coordinator. Any partly written blocks must already have been read.
-    fn ask_piece(&mut self, key: PieceKey) {
+    fn submit_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         let range = piece.span.blocks();
         match &self.ops[piece.op.0].work {
-            Work::Read => match self.ahead.take(piece.span) {
-                Found::Nothing => self.start(Part::Whole(key), Operation::Read { range }),
-                Found::Soon => self.window_waiters.push(key),
-                Found::Bytes(bytes) => {
+            AccessKind::Read => match self.ahead.take(piece.span) {
+                CacheLookup::Miss => self.start(Part::Main(key), Operation::Read { range }),
+                CacheLookup::Pending => self.window_waiters.push(key),
+                CacheLookup::Hit(bytes) => {
                     self.ops[piece.op.0].read[piece.index] = bytes;
                     if self.planted.is(Planted::AheadUnconfirmed) {
                         return self.end_piece(key, None);
                     }
-                    self.start(Part::Whole(key), Operation::Confirm { range });
+                    self.start(Part::Main(key), Operation::Confirm { range });
                 }
             },
-            Work::Changes(above) => self.start(Part::Whole(key), Operation::List { range, above: *above }),
-            Work::Status => self.start(Part::Whole(key), Operation::Status { range }),
-            Work::Write(_) | Work::Zero | Work::Discard => self.write_piece(key),
+            AccessKind::Changes(above) => self.start(Part::Main(key), Operation::List { range, above: *above }),
+            AccessKind::Status => self.start(Part::Main(key), Operation::Status { range }),
+            AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard => self.write_piece(key),
         }
     }
 
@@ -703,13 +711,13 @@ impl VolumeLayer {
         let range = piece.span.blocks();
         let is_partial = !piece.before.is_empty();
         let operation = match &op.work {
-            Work::Write(data) => {
+            AccessKind::Write(data) => {
                 let from = (span.offset - op.start) as usize;
                 let own = data.slice(from..from + span.length as usize);
                 let bytes = if is_partial { merge(piece, Some(&own)) } else { own };
                 self.write_of(range, bytes)
             }
-            Work::Zero | Work::Discard if is_partial => {
+            AccessKind::Zero | AccessKind::Discard if is_partial => {
                 if piece.before.iter().all(|(_, before)| before.is_none()) {
                     // The blocks already read as zeroes, so there is nothing to write.
                     return self.end_piece(key, None);
@@ -717,11 +725,11 @@ impl VolumeLayer {
                 let bytes = merge(piece, None);
                 self.write_of(range, bytes)
             }
-            Work::Zero => Operation::Zero { range },
-            Work::Discard => Operation::Discard { range },
-            Work::Read | Work::Status | Work::Changes(_) => unreachable!("not a write"),
+            AccessKind::Zero => Operation::Zero { range },
+            AccessKind::Discard => Operation::Discard { range },
+            AccessKind::Read | AccessKind::Status | AccessKind::Changes(_) => unreachable!("not a write"),
         };
-        self.start(Part::Whole(key), operation);
+        self.start(Part::Main(key), operation);
     }
 
     /// Builds the write of whole blocks. Checksums cover the encrypted data, so that devices can detect damage without
@@ -741,14 +749,14 @@ impl VolumeLayer {
         let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
         let held = matches!(read.blocks[0].content, Content::Data(_)).then(|| read.bytes[0].slice(..BLOCK_BYTES));
         piece.before.push((block, held));
-        self.one_read_less(key, None);
+        self.finish_partial_read(key, None);
     }
 
     fn before_failed(&mut self, key: PieceKey, error: OpError) {
-        self.one_read_less(key, Some(error));
+        self.finish_partial_read(key, Some(error));
     }
 
-    fn one_read_less(&mut self, key: PieceKey, error: Option<OpError>) {
+    fn finish_partial_read(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.get_mut(key.0).expect("a piece waits for its reads");
         piece.reading -= 1;
         let left = piece.reading;
@@ -775,7 +783,9 @@ impl VolumeLayer {
             Outcome::Blank(_) | Outcome::Skipped => panic!("a piece ended as {outcome:?}"),
             Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, read),
             Outcome::Listed(runs) => {
-                let changed = runs.into_iter().map(|(count, kind)| (count, kind != Listed::Nothing));
+                let changed = runs
+                    .into_iter()
+                    .map(|(count, kind)| (count, kind != BlockChange::Unchanged));
                 op.status[piece.index] = changed.collect();
             }
             Outcome::Status(runs) => op.status[piece.index] = runs,
@@ -787,8 +797,8 @@ impl VolumeLayer {
     fn end_piece(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.remove(key.0);
         let mut next = Vec::new();
-        self.order
-            .leave(Some(key), piece.span.blocks(), |piece| next.push(piece));
+        self.range_lock
+            .release(Some(key), piece.span.blocks(), |piece| next.push(piece));
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         op.active -= 1;
         if let Some(error) = error {
@@ -812,16 +822,16 @@ impl VolumeLayer {
         self.op_bytes -= op.permit_bytes;
         if self.parked.is_allowed
             && op.error == Some(VolumeError::NoSpace)
-            && matches!(op.work, Work::Write(_) | Work::Zero | Work::Discard)
+            && matches!(op.work, AccessKind::Write(_) | AccessKind::Zero | AccessKind::Discard)
         {
             return self.parked.ops.push_back(op);
         }
         self.parked.has_found_space |= op.space_deadline.is_some() && op.error.is_none();
         let result = match (op.error, &op.work) {
             (Some(error), _) => Err(error),
-            (None, Work::Read) if op.read.len() == 1 => Ok(VolumeReply::Read(op.read.swap_remove(0))),
-            (None, Work::Read) => Ok(VolumeReply::Read(op.read.into_iter().flatten().collect())),
-            (None, Work::Status | Work::Changes(_)) => {
+            (None, AccessKind::Read) if op.read.len() == 1 => Ok(VolumeReply::Read(op.read.swap_remove(0))),
+            (None, AccessKind::Read) => Ok(VolumeReply::Read(op.read.into_iter().flatten().collect())),
+            (None, AccessKind::Status | AccessKind::Changes(_)) => {
                 Ok(VolumeReply::BlockStatus(extents(op.start, op.end, &op.status)))
             }
             (None, _) => Ok(VolumeReply::Done),
@@ -835,7 +845,7 @@ fn volume_error(error: OpError) -> VolumeError {
         OpError::Fenced => VolumeError::Fenced,
         OpError::NoSpace => VolumeError::NoSpace,
         OpError::Damaged => VolumeError::Damaged,
-        OpError::UsedUp => VolumeError::Gone(
+        OpError::SeqExhausted => VolumeError::Gone(
             "its attachment has taken as many writes as it can, and the metadata servers have granted no other: can they be \
              reached?"
                 .to_string(),

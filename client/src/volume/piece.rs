@@ -7,7 +7,7 @@ use cairn_proto::units::BlockRange;
 
 /// The kind of access that an operation performs on its byte range.
 #[derive(Clone, Debug)]
-pub(super) enum Work {
+pub(super) enum AccessKind {
     Read,
     /// A write, with the data of the whole operation.
     Write(Bytes),
@@ -76,18 +76,18 @@ impl Span {
     }
 }
 
-impl Work {
+impl AccessKind {
     /// Returns the first piece of `offset..end`, the remaining range of an operation.
     pub(super) fn next_span(&self, offset: u64, end: u64) -> Span {
         let chunk_end = (offset / CHUNK_BYTES + 1) * CHUNK_BYTES;
         let limit = end.min(chunk_end);
         let block = BLOCK_BYTES as u64;
         let until = match self {
-            Work::Read | Work::Write(_) => limit.min(offset / block * block + FRAME_DATA_BYTES_MAX as u64),
-            Work::Status | Work::Changes(_) => limit,
+            AccessKind::Read | AccessKind::Write(_) => limit.min(offset / block * block + FRAME_DATA_BYTES_MAX as u64),
+            AccessKind::Status | AccessKind::Changes(_) => limit,
             // Whole blocks are zeroed as one run. Partial blocks at the ends become separate pieces, which need a
             // merge.
-            Work::Zero | Work::Discard => {
+            AccessKind::Zero | AccessKind::Discard => {
                 let aligned = offset.next_multiple_of(block);
                 if aligned > offset {
                     limit.min(aligned)
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn spans(work: &Work, offset: u64, length: u64) -> Vec<Span> {
+    fn spans(work: &AccessKind, offset: u64, length: u64) -> Vec<Span> {
         let mut at = offset;
         let end = offset + length;
         let mut spans = Vec::new();
@@ -127,8 +127,8 @@ mod tests {
 
     #[test]
     fn a_discard_of_a_chunk_is_one_piece_and_its_ragged_ends_are_their_own() {
-        assert_eq!(spans(&Work::Discard, 0, 3 * CHUNK_BYTES).len(), 3);
-        let ragged = spans(&Work::Discard, 512, CHUNK_BYTES);
+        assert_eq!(spans(&AccessKind::Discard, 0, 3 * CHUNK_BYTES).len(), 3);
+        let ragged = spans(&AccessKind::Discard, 512, CHUNK_BYTES);
         let lengths: Vec<u64> = ragged.iter().map(|span| span.length).collect();
         assert_eq!(lengths, [3584, CHUNK_BYTES - 4096, 512]);
         assert_eq!(ragged[0].partial_blocks(), [ragged[0].blocks()]);
@@ -140,7 +140,7 @@ mod tests {
         fn pieces_follow_each_other_within_chunks_and_messages(
             sector in 0u64..400_000, sectors in 1u64..20_000, kind in 0..3
         ) {
-            let work = [Work::Read, Work::Zero, Work::Status][kind as usize].clone();
+            let work = [AccessKind::Read, AccessKind::Zero, AccessKind::Status][kind as usize].clone();
             let offset = sector * 512;
             let length = sectors * 512;
             let spans = spans(&work, offset, length);

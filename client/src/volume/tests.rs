@@ -142,7 +142,7 @@ impl Bench {
         }
     }
 
-    /// Ends what is in flight, taking the next one from `order`.
+    /// Ends what is in flight, taking the next one from `range_lock`.
     fn run(&mut self, order: &[usize]) {
         let mut order = order.iter().copied().cycle();
         while !self.blocks.started.is_empty() {
@@ -362,7 +362,7 @@ proptest! {
         }
         bench.run(&order);
         prop_assert!(bench.replies.values().all(|reply| matches!(reply, Ok(VolumeReply::Done))));
-        prop_assert!(bench.layer.order.is_empty());
+        prop_assert!(bench.layer.range_lock.is_empty());
         prop_assert_eq!(bench.layer.operations(), 0);
         let read = bench.read(base + 37, 127 * 512);
         prop_assert_eq!(&read[..], &model[37..][..127 * 512]);

@@ -10,13 +10,13 @@ use cairn_proto::keys::PublicKey;
 use cairn_trust::{Role, Roles};
 use tonic::Status;
 
-use crate::api::call::{Call, Calls, refuse};
-use crate::api::convert::{self, invalid, page};
+use crate::api::call::{Call, ServiceContext, refusal_status};
+use crate::api::convert::{self, invalid, page_size};
 use crate::api::root::{finish_root_rotation, refresh_credential, rotate_root};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
-use crate::state::command::{self, Command, Selector};
-use crate::state::principals::{Principal, Profile};
+use crate::state::command::{self, Command, VolumeRef};
+use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal};
 
 service! {
@@ -38,11 +38,11 @@ pub(super) fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
     bytes
         .try_into()
         .map(PublicKey)
-        .map_err(|_| refuse(invalid("an Ed25519 public key has 32 bytes")))
+        .map_err(|_| refusal_status(invalid("an Ed25519 public key has 32 bytes")))
 }
 
 fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
-    let Profile {
+    let PrincipalProfile {
         roles,
         tenants,
         volumes,
@@ -66,9 +66,9 @@ fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
 /// the metadata servers.
 async fn change(
     call: Call,
-    make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
+    make: impl FnOnce(&mut Context<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
 ) -> Result<(Principal, Vec<String>), Status> {
-    let then = |outcome, world: &mut World<'_>| match outcome {
+    let then = |outcome, world: &mut Context<'_>| match outcome {
         Outcome::Principal(principal) => (principal, convert::addresses(world)),
         other => unreachable!("not the outcome of a command on a principal: {other:?}"),
     };
@@ -77,7 +77,12 @@ async fn change(
 
 /// Signs a certificate for `key` and builds the credential. Call this only after the commit, so that every certified
 /// key is in the replicated state and can be revoked.
-fn issued(calls: &Calls, name: &str, key: PublicKey, changed: (Principal, Vec<String>)) -> IssuedCredential {
+fn issue_credential(
+    calls: &ServiceContext,
+    name: &str,
+    key: PublicKey,
+    changed: (Principal, Vec<String>),
+) -> IssuedCredential {
     let (principal, members) = changed;
     let (authority, roots, root_certificates) = calls.succession().signer.roots();
     IssuedCredential {
@@ -93,9 +98,13 @@ fn issued(calls: &Calls, name: &str, key: PublicKey, changed: (Principal, Vec<St
 
 /// Returns the unresponsive devices, which are needed to check that volumes stay available without the principal
 /// `name`. Empty if that check does not apply: `force` is set, or the principal serves no device.
-fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto::ids::DeviceId>, Refusal> {
+fn unresponsive_devices(
+    world: &Context<'_>,
+    name: &str,
+    force: bool,
+) -> Result<Vec<cairn_proto::ids::DeviceId>, Refusal> {
     match !force && world.state.lookup().devices_by_principal.of(name).next().is_some() {
-        true => world.soft.known_silent(world.state, world.now),
+        true => world.leader.known_unresponsive(world.state, world.now),
         false => Ok(Vec::new()),
     }
 }
@@ -106,8 +115,8 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
     let key = public_key(&request.public_key)?;
     let changed = change(call, move |world, _| {
         let roles: Result<Vec<Role>, String> = request.roles.iter().map(|role| role.parse()).collect();
-        let volume = |name| Ok(world.state.find(&Selector::Name(name))?.0);
-        let profile = Profile {
+        let volume = |name| Ok(world.state.find(&VolumeRef::Name(name))?.0);
+        let profile = PrincipalProfile {
             roles: Roles::of(&roles.map_err(invalid)?),
             tenants: request.tenants,
             volumes: request
@@ -118,7 +127,7 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
             hosts: request.hosts,
         };
         Ok(Command::from(command::CreatePrincipal {
-            silent: silent(world, &request.name, request.force || !request.replace)?,
+            unresponsive: unresponsive_devices(world, &request.name, request.force || !request.replace)?,
             name: request.name,
             key: key.fingerprint(),
             profile,
@@ -127,7 +136,7 @@ async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result
             force: request.force,
         }))
     });
-    Ok(issued(&calls, &name, key, changed.await?))
+    Ok(issue_credential(&calls, &name, key, changed.await?))
 }
 
 async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result<IssuedCredential, Status> {
@@ -138,7 +147,7 @@ async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result
         key: key.fingerprint(),
         lifetime_ms: request.lifetime_ms,
     };
-    let changed = change(call, |world, _| match world.soft.keys.is_pending(&rotate.name) {
+    let changed = change(call, |world, _| match world.leader.keys.is_pending(&rotate.name) {
         // The first use of the new key is not committed yet, so the state machine would treat that key as lost and
         // revoke it.
         true => Err(Refusal::new(
@@ -147,17 +156,17 @@ async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result
         )),
         false => Ok(rotate.into()),
     });
-    Ok(issued(&calls, &request.name, key, changed.await?))
+    Ok(issue_credential(&calls, &request.name, key, changed.await?))
 }
 
 async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<admin::Principal, Status> {
     let name = request.name.clone();
     let changed = change(call, |world, _| {
         let known = world.state.principal(&name)?;
-        if known.is_host() && known.old_key.is_some() && !known.is_key_used && !world.soft.keys.is_pending(&name) {
-            let words =
+        if known.is_host() && known.old_key.is_some() && !known.is_key_used && !world.leader.keys.is_pending(&name) {
+            let message =
                 format!("`{name}` has not used its new key yet, and would be shut out: install the new file first");
-            return Err(Refusal::new(Code::KeyNotUsed, words));
+            return Err(Refusal::new(Code::KeyNotUsed, message));
         }
         Ok(command::FinishRotation { name, key: known.key }.into())
     });
@@ -167,23 +176,28 @@ async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<a
 async fn revoke_principal(call: Call, request: RevokePrincipalRequest) -> Result<admin::Principal, Status> {
     let RevokePrincipalRequest { name, force } = request.clone();
     let changed = change(call, move |world, _| {
-        let silent = silent(world, &name, force)?;
-        Ok(command::RevokePrincipal { name, force, silent }.into())
+        let unresponsive = unresponsive_devices(world, &name, force)?;
+        Ok(command::RevokePrincipal {
+            name,
+            force,
+            unresponsive,
+        }
+        .into())
     });
     Ok(to_principal(&request.name, &changed.await?.0))
 }
 
 async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<ListPrincipalsResponse, Status> {
     let read = call.read(move |world, access| {
-        let reaches = |tenant: &str| access.reaches(Rpc::ListPrincipals, tenant, false);
+        let reaches = |tenant: &str| access.permits(Rpc::ListPrincipals, tenant, false);
         let is_own = |tenants: &[String]| !tenants.is_empty() && tenants.iter().all(|tenant| reaches(tenant));
-        world.check_leads()?;
+        world.check_leader()?;
         let mut found = world
             .state
             .principals
             .range((Bound::Excluded(request.after), Bound::Unbounded))
             .filter(|(_, it)| reaches("") || is_own(&it.profile.tenants));
-        let principals = found.by_ref().take(page(request.limit));
+        let principals = found.by_ref().take(page_size(request.limit));
         Ok(ListPrincipalsResponse {
             principals: principals
                 .map(|(name, principal)| admin::Principal {
@@ -206,7 +220,7 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
         device: request.device.clone(),
         name: request.name.clone(),
     };
-    let make = move |world: &mut World<'_>, _: &Access| {
+    let make = move |world: &mut Context<'_>, _: &Access| {
         let device = convert::parse::<DeviceUuid>(&request.device, "a device's UUID")?;
         let name = request.name;
         for (id, known) in world
@@ -214,10 +228,10 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
             .devices_with(device)
             .filter(|(_, known)| known.principal != name)
         {
-            world.soft.check_known(id, world.now)?;
-            if world.soft.is_served(id, world.now) {
-                let words = format!("`{}` still serves device {device}: stop that first", known.principal);
-                return Err(Refusal::new(Code::DeviceElsewhere, words));
+            world.leader.check_known(id, world.now)?;
+            if world.leader.is_served(id, world.now) {
+                let message = format!("`{}` still serves device {device}: stop that first", known.principal);
+                return Err(Refusal::new(Code::DeviceElsewhere, message));
             }
         }
         Ok(command::AssignDevice { device, name }.into())

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_api::admin::VolumeSelector;
-use cairn_api::client::{card_in, code_of, level_in};
+use cairn_api::client::{card_from_metadata, code_of, level_from_metadata};
 use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::level::Level;
 use cairn_trust::pool::Pool;
-use cairn_trust::{Authority, Distrust, Identity, Peer, Role, Roles};
+use cairn_trust::{Authority, Identity, Peer, Role, Roles, TrustError};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::{Extensions, Request, Status};
@@ -23,16 +23,16 @@ use tonic::{Extensions, Request, Status};
 use crate::api::convert;
 use crate::api::internal::relay::Relay;
 use crate::limits::{OVERVIEWS_MAX, REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
-use crate::server::driver::{Failure, Handle, World};
-use crate::server::listener::Visitor;
+use crate::server::driver::{Context, Failure, Handle};
+use crate::server::listener::RemotePeer;
 use crate::server::lock;
 use crate::server::succession::Succession;
 use crate::state::access::{Access, Caller, Rpc};
-use crate::state::command::{Command, Logged, ReadmitPrincipal, Selector};
+use crate::state::command::{Command, Logged, ReadmitPrincipal, VolumeRef};
 use crate::state::{Outcome, Refusal};
 
 /// Converts a `Refusal` to a gRPC error status.
-pub(crate) fn refuse(refusal: Refusal) -> Status {
+pub(crate) fn refusal_status(refusal: Refusal) -> Status {
     Failure::from(refusal).into()
 }
 
@@ -68,17 +68,17 @@ const ENTRANCES: [Rpc; 7] = [
 ];
 
 /// Returns the `Checked` status, which is the response to a successful dry run.
-pub(crate) fn checked() -> Refusal {
+pub(crate) fn dry_run_status() -> Refusal {
     Refusal::new(Code::Checked, "it would be done")
 }
 
 /// State for rate-limiting the log of rejected requests. Maps (caller, error code) to the time of the last log line and
 /// the number of rejections since.
-type Refusals = BTreeMap<(String, Code), (Instant, u64)>;
+type RefusalLog = BTreeMap<(String, Code), (Instant, u64)>;
 
 /// Context shared by all gRPC handlers. Creates a [`Call`] for each request.
 #[derive(Clone)]
-pub(crate) struct Calls {
+pub(crate) struct ServiceContext {
     pub(super) handle: Handle,
     /// Raft member id of this metadata server.
     pub(super) id: u64,
@@ -87,12 +87,12 @@ pub(crate) struct Calls {
     /// Limits the threads that compute the overview of a metadata recovery.
     pub(super) overviews: Arc<Pool<Fingerprint>>,
     pub(super) dir: Arc<Path>,
-    refusals: Arc<Mutex<Refusals>>,
+    refusals: Arc<Mutex<RefusalLog>>,
 }
 
-impl Calls {
-    pub(crate) fn new(handle: Handle, id: u64, identity: Identity, dir: &Path) -> Calls {
-        Calls {
+impl ServiceContext {
+    pub(crate) fn new(handle: Handle, id: u64, identity: Identity, dir: &Path) -> ServiceContext {
+        ServiceContext {
             relay: Arc::new(Relay::new(identity.clone())),
             handle,
             id,
@@ -124,12 +124,12 @@ impl Calls {
 
     /// Authorizes a request by its headers, before its message is read.
     pub(super) fn admit_request(&self, extensions: &Extensions, rpc: Rpc) -> Result<(), Status> {
-        self.admit(&visitor_of(extensions), rpc).map(drop)
+        self.admit(&remote_of(extensions), rpc).map(drop)
     }
 
     /// Rejects a request that the roles in the peer's certificate do not allow. This is only an early check: the
     /// replicated list of principals decides later.
-    fn admit<'a>(&self, visitor: &'a Visitor, rpc: Rpc) -> Result<&'a Peer, Status> {
+    fn admit<'a>(&self, visitor: &'a RemotePeer, rpc: Rpc) -> Result<&'a Peer, Status> {
         let peer = self.peer(visitor)?;
         let claimed = Access {
             name: peer.claims.name.clone(),
@@ -138,27 +138,29 @@ impl Calls {
         };
         claimed
             .check(rpc)
-            .map_err(|refusal| self.logged(visitor, refuse(refusal)))?;
+            .map_err(|refusal| self.log_if_denied(visitor, refusal_status(refusal)))?;
         Ok(peer)
     }
 
     /// Checks the certificate and headers of `request`, and splits it into a `Call` and the request message.
     pub(crate) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
-        let visitor = visitor_of(request.extensions());
+        let visitor = remote_of(request.extensions());
         let Peer {
             fingerprint, claims, ..
         } = self.admit(&visitor, rpc)?;
-        self.succession().hear_of(card_in(request.metadata()));
+        self.succession().record_card(card_from_metadata(request.metadata()));
         self.succession().check()?;
         let is_check = request.metadata().contains_key(CHECK_KEY);
         if is_check && !CHECKABLE.contains(&rpc) {
-            return Err(refuse(convert::invalid(format!("{rpc:?} can't be checked in advance"))));
+            return Err(refusal_status(convert::invalid(format!(
+                "{rpc:?} can't be checked in advance"
+            ))));
         }
         let caller = Caller {
             name: claims.name.clone(),
             key: *fingerprint,
             from: visitor.from.to_string(),
-            own_roles: claims.is_self_made().then_some(claims.roles),
+            own_roles: claims.is_self_issued().then_some(claims.roles),
         };
         let mut calls = self.clone();
         // A metadata server relays for thousands of nodes, so it is not limited to one caller's share of the queue.
@@ -167,34 +169,34 @@ impl Calls {
         Ok((
             Call {
                 calls,
-                visitor,
+                remote: visitor,
                 caller,
                 rpc,
                 volume: None,
-                level: level_in(request.metadata()),
-                is_check,
+                level: level_from_metadata(request.metadata()),
+                is_dry_run: is_check,
             },
             request.into_inner(),
         ))
     }
 
-    fn peer<'a>(&self, visitor: &'a Visitor) -> Result<&'a Peer, Status> {
-        let peer = visitor.peer.as_ref().map_err(Distrust::clone);
+    fn peer<'a>(&self, visitor: &'a RemotePeer) -> Result<&'a Peer, Status> {
+        let peer = visitor.peer.as_ref().map_err(TrustError::clone);
         peer.and_then(|peer| self.identity.recheck(peer).map(|()| peer))
             .map_err(|why| {
-                let is_revoked = matches!(why, Distrust::UnknownKey(..));
-                let mut status = refuse(why.into());
+                let is_revoked = matches!(why, TrustError::UnknownKey(..));
+                let mut status = refusal_status(why.into());
                 if is_revoked {
                     status
                         .metadata_mut()
                         .insert(REVOKED_KEY, MetadataValue::from_static("1"));
                 }
-                self.logged(visitor, status)
+                self.log_if_denied(visitor, status)
             })
     }
 
     /// Counts and logs `status` if it is an authentication or authorization failure. Returns `status` unchanged.
-    fn logged(&self, visitor: &Visitor, status: Status) -> Status {
+    fn log_if_denied(&self, visitor: &RemotePeer, status: Status) -> Status {
         let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
             return status;
         };
@@ -204,10 +206,10 @@ impl Calls {
     }
 
     /// Logs a rejected request, at most once a minute for each caller and error code.
-    pub(super) fn log_refusal(&self, visitor: &Visitor, code: Code, message: &str) {
+    pub(super) fn log_refusal(&self, visitor: &RemotePeer, code: Code, message: &str) {
         let who = match &visitor.peer {
             Ok(peer) => peer.claims.name.clone(),
-            Err(Distrust::UnknownKey(name, _) | Distrust::Expired(name, _)) => name.clone(),
+            Err(TrustError::UnknownKey(name, _) | TrustError::Expired(name, _)) => name.clone(),
             Err(_) => visitor.from.ip().to_string(),
         };
         let is_recent = |at: &Instant| at.elapsed() < Duration::from_millis(REFUSAL_LOG_INTERVAL_MS);
@@ -228,7 +230,7 @@ impl Calls {
     }
 }
 
-fn visitor_of(extensions: &Extensions) -> Arc<Visitor> {
+fn remote_of(extensions: &Extensions) -> Arc<RemotePeer> {
     extensions
         .get()
         .cloned()
@@ -240,13 +242,13 @@ fn visitor_of(extensions: &Extensions) -> Arc<Visitor> {
 type AnyValue = Box<dyn Any + Send>;
 type PendingValue<'a> = Pin<Box<dyn Future<Output = Result<AnyValue, Status>> + Send + 'a>>;
 /// A closure that runs on the driver thread after the caller has been authorized.
-type Work<T> = Box<dyn FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send>;
+type AuthorizedFn<T> = Box<dyn FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send>;
 /// A callback that runs on the driver thread once a proposed command has been applied.
-type Then = Box<dyn FnOnce(Outcome, &mut World<'_>) -> AnyValue + Send>;
+type OnApplied = Box<dyn FnOnce(Outcome, &mut Context<'_>) -> AnyValue + Send>;
 
 fn erase<T: Send + 'static>(
-    work: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
-) -> Work<AnyValue> {
+    work: impl FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+) -> AuthorizedFn<AnyValue> {
     Box::new(move |world, access| Ok(Box::new(work(world, access)?)))
 }
 
@@ -258,14 +260,14 @@ async fn downcast<T: 'static>(pending: PendingValue<'_>) -> Result<T, Status> {
 /// behalf.
 #[derive(Clone)]
 pub(crate) struct Call {
-    pub(super) calls: Calls,
-    visitor: Arc<Visitor>,
+    pub(super) calls: ServiceContext,
+    remote: Arc<RemotePeer>,
     pub(crate) caller: Caller,
     rpc: Rpc,
-    volume: Option<Selector>,
+    volume: Option<VolumeRef>,
     level: Option<Level>,
     /// Whether this is a dry run: the caller only wants to know if the change would succeed.
-    pub(crate) is_check: bool,
+    pub(crate) is_dry_run: bool,
 }
 
 impl Call {
@@ -277,91 +279,96 @@ impl Call {
 
     /// Records which volume the call targets, and returns its selector. Later reads and proposals check that the caller
     /// may access that volume.
-    pub(crate) fn about(&mut self, volume: Option<VolumeSelector>) -> Result<Selector, Status> {
-        Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
+    pub(crate) fn target_volume(&mut self, volume: Option<VolumeSelector>) -> Result<VolumeRef, Status> {
+        Ok(self
+            .volume
+            .insert(convert::selector(volume).map_err(refusal_status)?)
+            .clone())
     }
 
     /// Proposes the command that `make` builds. Once the command is applied, returns the value that `then` computes
     /// from its outcome.
     pub(crate) fn propose<T: Send + 'static>(
         &self,
-        make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
-        then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
+        make: impl FnOnce(&mut Context<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
+        then: impl FnOnce(Outcome, &mut Context<'_>) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>> + Send {
-        let then: Then = Box::new(move |outcome, world| Box::new(then(outcome, world)));
+        let then: OnApplied = Box::new(move |outcome, world| Box::new(then(outcome, world)));
         downcast(self.propose_erased(Box::new(make), then))
     }
 
     /// Runs a linearizable read on the driver's thread.
     pub(crate) fn read<T: Send + 'static>(
         &self,
-        query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+        query: impl FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>> + Send {
         downcast(self.read_erased(erase(query)))
     }
 
-    /// Runs `look` on the driver thread against this server's local state. Not linearizable: the state may be stale.
-    pub(crate) fn look<T: Send + 'static>(
+    /// Runs `read_local` on the driver thread against this server's local state. Not linearizable: the state may be stale.
+    pub(crate) fn read_local<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+        look: impl FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>> + Send {
-        downcast(self.look_erased(erase(look)))
+        downcast(self.read_local_erased(erase(look)))
     }
 
-    fn propose_erased(&self, make: Work<Command>, then: Then) -> PendingValue<'_> {
-        if self.is_check {
+    fn propose_erased(&self, make: AuthorizedFn<Command>, then: OnApplied) -> PendingValue<'_> {
+        if self.is_dry_run {
             let by = Some(self.caller.clone());
             return self.read_erased(Box::new(move |world, access| {
-                world.check_leads()?;
+                world.check_leader()?;
                 let command = make(world, access)?;
                 let time_ms = world.clocks().stamp_ms();
                 // Apply the real command to a copy of the state, so that a dry run cannot disagree with the real
                 // request.
                 world.state.clone().apply(&Logged { time_ms, by, command })?;
-                Err(checked())
+                Err(dry_run_status())
             }));
         }
         Box::pin(async move {
             self.check_audit_share()?;
             self.readmit().await?;
             let handle = &self.calls.handle;
-            let result = handle.propose(self.caller.clone(), self.judged(make), then).await;
-            self.confirmed(result).await
+            let result = handle
+                .propose(self.caller.clone(), self.with_authorization(make), then)
+                .await;
+            self.confirm_result(result).await
         })
     }
 
-    fn read_erased(&self, query: Work<AnyValue>) -> PendingValue<'_> {
+    fn read_erased(&self, query: AuthorizedFn<AnyValue>) -> PendingValue<'_> {
         Box::pin(async move {
             self.readmit().await?;
-            let result = self.calls.handle.read(self.judged(query)).await;
-            result.map_err(|status| self.calls.logged(&self.visitor, status))
+            let result = self.calls.handle.read(self.with_authorization(query)).await;
+            result.map_err(|status| self.calls.log_if_denied(&self.remote, status))
         })
     }
 
-    fn look_erased(&self, look: Work<AnyValue>) -> PendingValue<'_> {
+    fn read_local_erased(&self, look: AuthorizedFn<AnyValue>) -> PendingValue<'_> {
         Box::pin(async move {
             self.check_peer()?;
             self.readmit().await?;
-            let result = self.calls.handle.look(self.judged(look)).await;
-            self.confirmed(result).await
+            let result = self.calls.handle.read_local(self.with_authorization(look)).await;
+            self.confirm_result(result).await
         })
     }
 
     /// Checks the peer's certificate again. During a long-lived stream its key may be revoked or its root replaced.
     pub(crate) fn check_peer(&self) -> Result<(), Status> {
-        self.calls.peer(&self.visitor).map(drop)
+        self.calls.peer(&self.remote).map(drop)
     }
 
     /// Rate-limits callers with a tenant's credential, so that they cannot flood the audit log.
     pub(crate) fn check_audit_share(&self) -> Result<(), Status> {
-        match self.calls.peer(&self.visitor)?.claims.tenants.is_empty() {
+        match self.calls.peer(&self.remote)?.claims.tenants.is_empty() {
             true => Ok(()),
             false => self
                 .calls
                 .handle
-                .audit_shares
+                .audit_limiter
                 .take(&self.caller.name, Instant::now())
-                .map_err(refuse),
+                .map_err(refusal_status),
         }
     }
 
@@ -375,11 +382,11 @@ impl Call {
             fingerprint: key,
             claims,
             ..
-        } = self.calls.peer(&self.visitor)?.clone();
+        } = self.calls.peer(&self.remote)?.clone();
         let handle = &self.calls.handle;
         let name = claims.name.clone();
         if !handle
-            .look(move |world| Ok(world.state.may_readmit(&name, key)))
+            .read_local(move |world| Ok(world.state.may_readmit(&name, key)))
             .await?
         {
             return Ok(());
@@ -392,40 +399,45 @@ impl Call {
         handle.propose(by, |_| Ok(command.into()), |_, _| ()).await
     }
 
-    fn judged<T>(&self, work: Work<T>) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T> {
+    fn with_authorization<T>(
+        &self,
+        work: AuthorizedFn<T>,
+    ) -> impl FnOnce(&mut Context<'_>) -> Result<T, Refusal> + Send + use<T> {
         let call = self.clone();
-        move |world| call.judge(world).and_then(|access| work(world, &access))
+        move |world| call.authorize(world).and_then(|access| work(world, &access))
     }
 
-    fn judge(&self, world: &mut World<'_>) -> Result<Access, Refusal> {
+    fn authorize(&self, world: &mut Context<'_>) -> Result<Access, Refusal> {
         let access = world.admit(&self.caller)?;
         match &self.volume {
             Some(volume) => access.check_volume(world.state, self.rpc, volume, |id| world.repairs(&access, id))?,
             None => access.check(self.rpc)?,
         }
-        if let Some(level) = self.level.filter(|_| world.leads && ENTRANCES.contains(&self.rpc)) {
+        if let Some(level) = self.level.filter(|_| world.is_leader && ENTRANCES.contains(&self.rpc)) {
             world.state.check_program(level)?;
         }
         Ok(access)
     }
 
-    async fn confirmed<T>(&self, result: Result<T, Status>) -> Result<T, Status> {
+    async fn confirm_result<T>(&self, result: Result<T, Status>) -> Result<T, Status> {
         match result {
-            Ok(answer) => Ok(answer),
-            Err(status) => Err(self.calls.logged(&self.visitor, self.confirm(status).await)),
+            Ok(response) => Ok(response),
+            Err(status) => Err(self.calls.log_if_denied(&self.remote, self.confirm_error(status).await)),
         }
     }
 
     /// Confirms an "unknown key" or "volume not found" error with a linearizable read before it is returned. *Why:* 1.
     /// This member lags or is no longer the leader. 2. It has not learned of a new key or volume. 3. The client treats
     /// the error as final, and its guest gets I/O errors.
-    async fn confirm(&self, status: Status) -> Status {
+    async fn confirm_error(&self, status: Status) -> Status {
         let call = self.clone();
         match code_of(&status) {
             Some(code @ (Code::Unauthenticated | Code::VolumeNotFound)) => {
-                let again = self.calls.handle.read(move |world| call.judge(world)).await;
+                let again = self.calls.handle.read(move |world| call.authorize(world)).await;
                 again.err().unwrap_or_else(|| match code {
-                    Code::Unauthenticated => refuse(Refusal::new(Code::Busy, "this server was behind: try again")),
+                    Code::Unauthenticated => {
+                        refusal_status(Refusal::new(Code::Busy, "this server was behind: try again"))
+                    }
                     _ => status,
                 })
             }
@@ -434,20 +446,20 @@ impl Call {
     }
 }
 
-impl World<'_> {
+impl Context<'_> {
     /// Returns the permissions of `caller`. On the leader, also records that the caller's key was used.
     pub(crate) fn admit(&mut self, caller: &Caller) -> Result<Access, Refusal> {
-        let access = self.state.access(caller, self.clocks().passed_ms())?;
-        if self.leads {
-            self.soft.keys.heard(self.state, caller);
+        let access = self.state.access(caller, self.clocks().expiry_ms())?;
+        if self.is_leader {
+            self.leader.keys.record_use(self.state, caller);
         }
         Ok(access)
     }
 
     /// Whether `access` permits `rpc` on volume `id`. False if the volume does not exist.
-    pub(crate) fn reaches(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
+    pub(crate) fn may_access(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
         let volume = self.state.volumes().get(&id);
-        volume.is_some_and(|volume| access.reaches(rpc, &volume.tenant, self.repairs(access, id)))
+        volume.is_some_and(|volume| access.permits(rpc, &volume.tenant, self.repairs(access, id)))
     }
 
     /// Whether the caller's principal is the holder (the attached writer) of volume `id`.
@@ -459,7 +471,7 @@ impl World<'_> {
     /// Whether one of the caller's nodes is assigned to repair volume `id`, or the caller still holds the volume.
     pub(crate) fn repairs(&self, access: &Access, id: VolumeId) -> bool {
         let node = self
-            .soft
+            .leader
             .heal
             .tasks
             .get(&id)

@@ -9,10 +9,10 @@ use super::call::Call;
 use super::problems::{mute_problem, unmute_problem};
 use super::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
 use super::{convert, status};
-use crate::api::convert::{page, to_event};
-use crate::backup::Backup;
+use crate::api::convert::{page_size, to_event};
 use crate::limits::READY_ENTRIES;
-use crate::server::driver::{World, unix_ms};
+use crate::metadata_backup::Backup;
+use crate::server::driver::{Context, unix_ms};
 use crate::server::streams;
 use crate::state::access::{Access, Rpc};
 use crate::state::{Refusal, command, events};
@@ -34,7 +34,7 @@ service! {
 }
 
 async fn get_status(call: Call, _: GetStatusRequest) -> Result<ClusterStatus, Status> {
-    call.look(|world, access| Ok(status::status(world, access))).await
+    call.read_local(|world, access| Ok(status::status(world, access))).await
 }
 
 async fn list_events(call: Call, request: ListEventsRequest) -> Result<ListEventsResponse, Status> {
@@ -43,8 +43,8 @@ async fn list_events(call: Call, request: ListEventsRequest) -> Result<ListEvent
 }
 
 /// Returns one page of the events that match `request` and that the caller may see.
-fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
-    let limit = page(request.limit);
+fn events_for(world: &Context<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
+    let limit = page_size(request.limit);
     let of_volume = |event: &events::Event| request.volume.is_empty() || event.name == request.volume;
     let of_caller = |event: &events::Event| {
         // The owner of the cluster key calls as `NAME@cluster-key`.
@@ -53,8 +53,8 @@ fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -
     };
     let sees_cluster = access.check(Rpc::ListNodes).is_ok();
     let is_visible = |event: &events::Event| match event.volume {
-        Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
-        None if !event.tenant.is_empty() => access.reaches(Rpc::ListEvents, &event.tenant, false),
+        Some(id) => access.permits(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
+        None if !event.tenant.is_empty() => access.permits(Rpc::ListEvents, &event.tenant, false),
         // A tenant's observer may see events about nodes and devices, but not about credentials or settings.
         None => sees_cluster && (access.tenants.is_empty() || event.node.is_some()),
     };
@@ -106,11 +106,11 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         .await
 }
 
-type Pieces = streams::Pieces<BackupPiece>;
+type BackupStream = streams::PieceStream<BackupPiece>;
 
-async fn backup(call: Call, _: BackupRequest) -> Result<Pieces, Status> {
+async fn backup(call: Call, _: BackupRequest) -> Result<BackupStream, Status> {
     let time_ms = unix_ms();
-    let copy = move |_, world: &mut World<'_>| Backup {
+    let copy = move |_, world: &mut Context<'_>| Backup {
         time_ms,
         state: world.state.clone(),
     };
@@ -124,19 +124,19 @@ async fn remove_member(
     call: Call,
     RemoveMemberRequest { id }: RemoveMemberRequest,
 ) -> Result<RemoveMemberResponse, Status> {
-    let answer = call.propose(
-        move |world, _| check_left(world, id).map(|()| command::RemoveMember { id }.into()),
+    let response = call.propose(
+        move |world, _| check_remaining_quorum(world, id).map(|()| command::RemoveMember { id }.into()),
         move |_, world| RemoveMemberResponse {
             id,
             members: convert::members(world),
         },
     );
-    answer.await
+    response.await
 }
 
 /// Rejects the removal of Raft member `id` if the remaining members could not commit without it. A majority of them
 /// must be responsive and have nearly all of the log. Dead members therefore have to be removed first.
-fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
+fn check_remaining_quorum(world: &Context<'_>, id: u64) -> Result<(), Refusal> {
     let members = world.state.members();
     if !members.contains_key(&id) || members.len() == 1 {
         // `State::apply` handles these cases.
@@ -145,7 +145,7 @@ fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
     let is_ready = |other: u64| {
         let peer = world.status.peers.iter().find(|peer| peer.id == other);
         let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= world.status.applied);
-        other == world.status.id || (has_log && world.soft.is_member_alive(other, world.now))
+        other == world.status.id || (has_log && world.leader.is_member_alive(other, world.now))
     };
     let left = members.keys().copied().filter(|other| *other != id);
     let (ready, missing): (Vec<u64>, Vec<u64>) = left.partition(|other| is_ready(*other));
@@ -153,7 +153,7 @@ fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
     if ready.len() >= needed {
         return Ok(());
     }
-    if !world.soft.knows_members(world.now) {
+    if !world.leader.knows_members(world.now) {
         // The error below could make an operator remove a healthy server that has not yet responded to the new leader.
         return Err(Refusal::new(
             Code::NotReady,
@@ -183,12 +183,12 @@ mod tests {
     use super::*;
     use crate::limits::MEMBER_SILENCE_MS;
     use crate::raft::{MetaStatus, PeerProgress};
-    use crate::server::soft::{SeenMember, Soft};
+    use crate::server::leader::{Leader, SeenMember};
     use crate::state::model::{Member, State};
 
     /// Server 1 led, and has handed over to be removed. Server 2 has not heard of server 3 yet.
     #[test]
-    fn a_new_leader_advises_nobody_to_remove_a_server_of_which_it_has_not_heard() {
+    fn a_new_leader_does_not_advise_removing_a_server_it_has_not_seen() {
         let member = |id| {
             (
                 id,
@@ -204,13 +204,13 @@ mod tests {
             matched,
             active: true,
         };
-        let mut soft = Soft::default();
+        let mut leader = Leader::default();
         let begun = Time::ZERO + Duration::from_secs(100);
-        soft.reset(begun);
-        let ask = |soft: &mut Soft, matched, after_ms| {
-            let world = World {
+        leader.reset(begun);
+        let check = |leader: &mut Leader, matched, after_ms| {
+            let world = Context {
                 state: &state,
-                soft,
+                leader,
                 status: MetaStatus {
                     id: 2,
                     leader: 2,
@@ -220,21 +220,21 @@ mod tests {
                     log: (0, 0),
                     peers: vec![peer(1, 5000), peer(2, 5000), peer(3, matched)],
                 },
-                leads: true,
+                is_leader: true,
                 now: begun + Duration::from_millis(after_ms),
             };
-            check_left(&world, 1).map_err(|refusal| refusal.code)
+            check_remaining_quorum(&world, 1).map_err(|refusal| refusal.code)
         };
-        assert_eq!(ask(&mut soft, 0, 10), Err(Code::NotReady));
-        assert_eq!(ask(&mut soft, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
+        assert_eq!(check(&mut leader, 0, 10), Err(Code::NotReady));
+        assert_eq!(check(&mut leader, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
             unix_ms: 0,
             program: Default::default(),
             address: "m3:1".into(),
             directory: 3,
-            heard: begun,
+            last_seen: begun,
         };
-        soft.members.insert(3, seen);
-        assert_eq!(ask(&mut soft, 5000, 20), Ok(()));
+        leader.members.insert(3, seen);
+        assert_eq!(check(&mut leader, 5000, 20), Ok(()));
     }
 }

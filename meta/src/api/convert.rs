@@ -10,8 +10,8 @@ use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
 use crate::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
 use crate::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
-use crate::server::driver::World;
-use crate::state::command::{DeviceReport, Selector};
+use crate::server::driver::Context;
+use crate::state::command::{DeviceReport, VolumeRef};
 use crate::state::model::{self, DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, labels};
@@ -21,7 +21,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
 }
 
 /// Returns the page size for a requested `limit`: at most `PAGE_MAX`, which is also the default if `limit` is 0.
-pub(crate) fn page(limit: u32) -> usize {
+pub(crate) fn page_size(limit: u32) -> usize {
     if limit == 0 {
         PAGE_MAX
     } else {
@@ -50,7 +50,7 @@ pub(crate) fn uuid_text(bytes: [u8; 16]) -> String {
 }
 
 /// Converts an empty string to `None`. The state stores absent strings as empty ones.
-pub(crate) fn present(text: &str) -> Option<String> {
+pub(crate) fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }
 
@@ -94,10 +94,10 @@ pub(crate) fn group_index(number: u32) -> Result<GroupIndex, Refusal> {
         .map_err(|_| invalid(format!("there is no group {number}")))
 }
 
-pub(crate) fn selector(volume: Option<admin::VolumeSelector>) -> Result<Selector, Refusal> {
+pub(crate) fn selector(volume: Option<admin::VolumeSelector>) -> Result<VolumeRef, Refusal> {
     match volume.and_then(|volume| volume.by) {
-        Some(admin::volume_selector::By::Id(id)) => Ok(Selector::Id(VolumeId(id))),
-        Some(admin::volume_selector::By::Name(name)) if name.len() <= 4096 => Ok(Selector::Name(name)),
+        Some(admin::volume_selector::By::Id(id)) => Ok(VolumeRef::Id(VolumeId(id))),
+        Some(admin::volume_selector::By::Name(name)) if name.len() <= 4096 => Ok(VolumeRef::Name(name)),
         Some(admin::volume_selector::By::Name(_)) => Err(invalid("the volume's name is too long")),
         None => Err(invalid("say which volume, by id or by name")),
     }
@@ -168,7 +168,7 @@ fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupRepo
             "a report has at most {REPORTED_MEMBERS_MAX} members of a group"
         )));
     }
-    let phase = report.phase().known();
+    let phase = report.phase().to_phase();
     let member = |member: &internal::MemberReport| {
         let progress = Progress {
             connected: member.connected,
@@ -202,18 +202,18 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         generation: holder.generation.get(),
         since_unix_ms: holder.since_ms,
         repair_worker: holder.repair_worker,
-        process: present(&holder.process.name),
+        process: non_empty(&holder.process.name),
         command: holder.process.is_command,
     };
     admin::Volume {
         id: id.0,
         name: volume.api_name(id),
-        tenant: present(&volume.tenant),
-        labels: volume.notes.labels.clone(),
-        description: volume.notes.description.clone(),
+        tenant: non_empty(&volume.tenant),
+        labels: volume.attributes.labels.clone(),
+        description: volume.attributes.description.clone(),
         locked_until_unix_ms: volume.history.locked_until_ms(),
         schedules: volume
-            .notes
+            .attributes
             .schedules
             .iter()
             .map(|(name, schedule)| admin::Schedule {
@@ -255,7 +255,7 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             .import
             .and_then(|it| Some(volume.history.snapshots.get(&it.undo?)?.size_bytes)),
         failure_domain: to_failure_domain(volume.spread).into(),
-        profile: present(&volume.profile),
+        profile: non_empty(&volume.profile),
         medium: None,
         coverage: None,
         generation: volume.generation.get(),
@@ -281,13 +281,16 @@ pub(crate) fn to_volume_health(condition: &VolumeCondition, state: &State, healt
     let name = state
         .volumes()
         .get(&condition.volume)
-        .map(Volume::shown_name)
+        .map(Volume::display_name)
         .unwrap_or_default();
     let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u32;
-    let groups = condition.groups.iter().filter(|group| healthy_too || !group.is_whole());
+    let groups = condition
+        .groups
+        .iter()
+        .filter(|group| healthy_too || !group.is_healthy());
     admin::VolumeHealth {
         volume_id: condition.volume.0,
-        groups_healthy: count(|group| group.is_whole()),
+        groups_healthy: count(|group| group.is_healthy()),
         groups_degraded: count(|group| group.is_degraded()),
         groups_unavailable: count(|group| group.below_quorum),
         groups_comparing: count(|group| group.compared_percent.is_some()),
@@ -362,7 +365,7 @@ fn to_group_health(group: &GroupCondition) -> admin::GroupHealth {
     admin::GroupHealth {
         index: group.index.0.into(),
         state: health_of_group(group).into(),
-        replicas_wanted: group.wanted as u32,
+        replicas_wanted: group.desired as u32,
         replicas_in_sync: group.in_sync as u32,
         replicas_reachable: group.reachable as u32,
         joining: group.joining as u32,
@@ -405,40 +408,40 @@ pub(crate) fn to_event(id: u64, event: &events::Event) -> admin::Event {
         unix_ms: event.time_ms,
         kind: event.kind.as_str().to_string(),
         message: event.message.clone(),
-        cause: present(&event.cause),
+        cause: non_empty(&event.cause),
         volume_id: event.volume.map(|volume| volume.0),
-        volume: present(&event.name),
+        volume: non_empty(&event.name),
         group: event.group.map(|index| index.0.into()),
         device: event.device.map(|id| id.uuid.to_string()),
         incarnation: event.device.map(|id| id.incarnation.0),
         node_id: event.node.map(|node| node.0),
         by: by.map(|by| by.name.clone()),
         by_key: by.map(|by| by.key.to_string()),
-        from: by.and_then(|by| present(&by.from)),
+        from: by.and_then(|by| non_empty(&by.from)),
     }
 }
 
-fn device_state(id: &DeviceId, device: &model::Device, world: &World<'_>) -> admin::State {
+fn device_state(id: &DeviceId, device: &model::Device, world: &Context<'_>) -> admin::State {
     match device.state {
         DeviceState::Replaced => admin::State::Replaced,
         DeviceState::Removed => admin::State::Removed,
         DeviceState::Failed => admin::State::Failed,
-        DeviceState::Active if world.soft.report(id).is_some_and(|report| report.failed) => admin::State::Failed,
+        DeviceState::Active if world.leader.report(id).is_some_and(|report| report.failed) => admin::State::Failed,
         DeviceState::Active if world.is_device_unknown(id) => admin::State::Unknown,
-        DeviceState::Active if !world.state.is_shut_out(device) && world.hears(id) => admin::State::Up,
+        DeviceState::Active if !world.state.is_device_revoked(device) && world.is_device_live(id) => admin::State::Up,
         DeviceState::Active => admin::State::Down,
     }
 }
 
 /// Builds the API message for a device, including data from its latest heartbeat. The `groups` count is left at 0.
-pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Device> {
+pub(crate) fn to_device(id: &DeviceId, world: &Context<'_>) -> Option<admin::Device> {
     let device = world.state.devices().get(id)?;
-    let report = world.soft.report(id);
-    let disk = &device.life.hardware;
+    let report = world.leader.report(id);
+    let disk = &device.attributes.hardware;
     let node = world.state.nodes().get(&device.node);
     let reported = report
-        .filter(|_| !device.forgot)
-        .and_then(|report| present(&report.trouble));
+        .filter(|_| !device.lost_writes)
+        .and_then(|report| non_empty(&report.trouble));
     Some(admin::Device {
         uuid: id.uuid.to_string(),
         incarnation: id.incarnation.0,
@@ -451,10 +454,10 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
         capacity_bytes: report.map_or(device.capacity_bytes, |report| report.capacity_bytes),
         used_bytes: report.map_or(device.used_bytes, |report| report.used_bytes),
         groups: 0,
-        path: present(&disk.path),
-        by_id: present(&disk.by_id),
-        model: present(&disk.model),
-        serial: present(&disk.serial),
+        path: non_empty(&disk.path),
+        by_id: non_empty(&disk.by_id),
+        model: non_empty(&disk.model),
+        serial: non_empty(&disk.serial),
         medium: device.medium().map(|medium| medium.to_string()),
         weight: device.weight(),
         iops: device.iops(),
@@ -462,28 +465,31 @@ pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Devic
         floor_iops: world.state.floors_on(id),
         floor_iops_max: device.floors_max(),
         size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
-        write_cache: world.soft.write_cache(id).into(),
-        io_engine: world.soft.io_engine(id).map(str::to_string),
-        scrub: world.soft.scrub(id),
-        memory: world.soft.memory(id),
-        error: reported.or_else(|| present(&device.trouble)),
+        write_cache: world.leader.write_cache(id).into(),
+        io_engine: world.leader.io_engine(id).map(str::to_string),
+        scrub: world.leader.scrub(id),
+        memory: world.leader.memory(id),
+        error: reported.or_else(|| non_empty(&device.problem)),
     })
 }
 
 /// Returns the devices of volume `id` for which this leader receives heartbeats.
-pub(crate) fn heard_devices(world: &World<'_>, id: VolumeId) -> Vec<admin::Device> {
-    let named = named(world.state.groups_of(id).map(|(_, group)| group));
-    let heard = named.iter().filter(|id| world.hears(id));
-    heard.filter_map(|id| to_device(id, world)).collect()
+pub(crate) fn live_devices(world: &Context<'_>, id: VolumeId) -> Vec<admin::Device> {
+    let named = devices_of(world.state.groups_of(id).map(|(_, group)| group));
+    let live = named.iter().filter(|id| world.is_device_live(id));
+    live.filter_map(|id| to_device(id, world)).collect()
 }
 
-fn named<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId> {
-    groups.flat_map(Group::named).copied().collect()
+fn devices_of<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId> {
+    groups.flat_map(Group::listed_devices).copied().collect()
 }
 
 /// Returns the addresses and keys that clients need to connect to each device in `groups`. The signed `card` field is
 /// left empty.
-pub(crate) fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, world: &World<'_>) -> Vec<internal::DeviceRoute> {
+pub(crate) fn routes_of<'a>(
+    groups: impl Iterator<Item = &'a Group>,
+    world: &Context<'_>,
+) -> Vec<internal::DeviceRoute> {
     let route = |id: DeviceId| {
         let device = world.state.devices().get(&id)?;
         let keys = world
@@ -494,17 +500,17 @@ pub(crate) fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, world: &Wor
             .flat_map(Principal::keys);
         let node = world.state.nodes().get(&device.node).map_or("", |node| &node.name);
         Some(internal::DeviceRoute {
-            name: cairn_wire::device_names::name(node, &device.life.hardware.path),
+            name: cairn_wire::device_names::name(node, &device.attributes.hardware.path),
             id: Some(id.into()),
             addresses: device.addresses.clone(),
             keys: keys.map(|key| key.0.to_vec()).collect(),
             card: Vec::new(),
         })
     };
-    named(groups).into_iter().filter_map(route).collect()
+    devices_of(groups).into_iter().filter_map(route).collect()
 }
 
-pub(crate) fn to_placement(world: &World<'_>, id: VolumeId) -> admin::Placement {
+pub(crate) fn to_placement(world: &Context<'_>, id: VolumeId) -> admin::Placement {
     let replica = |id: &DeviceId| {
         let device = world.state.devices().get(id);
         let node = device.and_then(|device| world.state.nodes().get(&device.node));
@@ -512,7 +518,7 @@ pub(crate) fn to_placement(world: &World<'_>, id: VolumeId) -> admin::Placement 
             device: id.uuid.to_string(),
             incarnation: id.incarnation.0,
             node_id: device.map(|device| device.node.0),
-            host: node.and_then(|node| present(&node.domain.host)),
+            host: node.and_then(|node| non_empty(&node.domain.host)),
             state: device
                 .map_or(admin::State::Removed, |device| device_state(id, device, world))
                 .into(),
@@ -530,8 +536,8 @@ pub(crate) fn to_placement(world: &World<'_>, id: VolumeId) -> admin::Placement 
     }
 }
 
-pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<admin::Device>) -> admin::Node {
-    let is_up = world.state.principals.contains_key(&node.principal) && world.soft.is_alive(id, world.now);
+pub(crate) fn to_node(id: NodeId, node: &Node, world: &Context<'_>, devices: Vec<admin::Device>) -> admin::Node {
+    let is_up = world.state.principals.contains_key(&node.principal) && world.leader.is_alive(id, world.now);
     admin::Node {
         labels: node.labels.clone(),
         id: id.0,
@@ -543,7 +549,7 @@ pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<a
         }
         .into(),
         location: Some(to_domain(&node.domain)),
-        heard_ms_ago: world.soft.heard_ms_ago(id, world.now),
+        heard_ms_ago: world.leader.last_seen_ms_ago(id, world.now),
         draining: node.draining.is_some(),
         maintenance_until_unix_ms: node.maintenance_until_ms,
         principal: node.principal.clone(),
@@ -553,18 +559,18 @@ pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<a
 }
 
 /// Returns the addresses of all metadata servers.
-pub(crate) fn addresses(world: &World<'_>) -> Vec<String> {
-    world.soft.addresses(world.state, world.status.id, world.now)
+pub(crate) fn addresses(world: &Context<'_>) -> Vec<String> {
+    world.leader.addresses(world.state, world.status.id, world.now)
 }
 
-pub(crate) fn members(world: &World<'_>) -> Vec<admin::Member> {
+pub(crate) fn members(world: &Context<'_>) -> Vec<admin::Member> {
     let leads = world.status.leader == world.status.id;
     let member = |(id, member): (&u64, &model::Member)| {
         let peer = world.status.peers.iter().find(|peer| peer.id == *id);
         admin::Member {
             id: *id,
             address: member.address.clone(),
-            state: match *id == world.status.id || world.soft.is_member_alive(*id, world.now) {
+            state: match *id == world.status.id || world.leader.is_member_alive(*id, world.now) {
                 true => admin::State::Up,
                 false if leads && world.is_member_unknown(*id) => admin::State::Unknown,
                 false => admin::State::Down,
@@ -574,7 +580,7 @@ pub(crate) fn members(world: &World<'_>) -> Vec<admin::Member> {
             matched_index: peer.filter(|_| leads).map(|peer| peer.matched),
             version: match *id == world.status.id {
                 true => Some(cairn_api::version().to_string()),
-                false => world.soft.members.get(id).map(|seen| seen.program.version.clone()),
+                false => world.leader.members.get(id).map(|seen| seen.program.version.clone()),
             },
         }
     };

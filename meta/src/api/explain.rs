@@ -10,17 +10,17 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use crate::api::convert::members;
 use crate::api::nodes::device_named;
 use crate::limits::UNHEALTHY_MAX;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::exports::Export;
-use crate::state::stop::Outage;
+use crate::state::outage::Outage;
 use crate::state::{Refusal, State};
 
 /// Loopback host names. All processes of a single-machine test cluster use them, so they do not identify a host.
 pub(super) const LOCAL_HOSTS: [&str; 3] = ["127.0.0.1", "[::1]", "localhost"];
 
-pub(crate) fn stop(
-    world: &World<'_>,
+pub(crate) fn predict_stop(
+    world: &Context<'_>,
     access: &Access,
     request: &ExplainStopRequest,
 ) -> Result<ExplainStopResponse, Refusal> {
@@ -36,10 +36,10 @@ pub(crate) fn stop(
     let stops = |id: &DeviceId| single == Some(*id) || nodes.contains(&state.devices()[id].node);
     let devices = nodes.iter().flat_map(|node| state.devices_of(*node)).map(|(id, _)| *id);
     let mut outage = Outage::new(state, devices.chain(single), |group, device| {
-        world.is_sound(group, device)
+        world.is_replica_healthy(group, device)
     });
 
-    let beside = members_beside(state);
+    let beside = colocated_members(state);
     let members_of = |node: &NodeId| beside.get(node).cloned().unwrap_or_default();
     let others = state.nodes().iter().filter(|(id, _)| !nodes.contains(id));
     let (away, others): (Vec<_>, Vec<_>) = others.partition(|(_, node)| node.maintenance_until_ms.is_some());
@@ -54,7 +54,7 @@ pub(crate) fn stop(
     );
     let leaves_majority = |down: &BTreeSet<u64>| down.len() * 2 < state.members().len();
 
-    let mut answer = ExplainStopResponse {
+    let mut response = ExplainStopResponse {
         stopped: Some(names(world, access, &with_clones(world, &outage.stopped, stops))),
         one_replica_left: Some(names(world, access, &outage.one_replica_left)),
         metadata_stops: !hit.is_empty() && !leaves_majority(&down),
@@ -68,14 +68,14 @@ pub(crate) fn stop(
     if request.more && outage.stopped.is_empty() {
         for (id, node) in others {
             let with_it = &down | &members_of(id);
-            let is_idle = !exports.beside(*id).any(|export| state.has_guests(export));
-            if world.soft.is_alive(*id, world.now) && is_idle && leaves_majority(&with_it) && outage.try_stop(*id) {
+            let is_idle = !exports.on_host_of(*id).any(|export| state.has_guests(export));
+            if world.leader.is_alive(*id, world.now) && is_idle && leaves_majority(&with_it) && outage.try_stop(*id) {
                 down = with_it;
-                answer.more.push(node.name.clone());
+                response.more.push(node.name.clone());
             }
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Index of the exports (the processes that serve volumes to VMs) by host name and by IP address.
@@ -99,7 +99,7 @@ impl<'a> ExportsByHost<'a> {
         self.exports.get(host).map_or(&[], Vec::as_slice)
     }
 
-    fn beside(&self, node: NodeId) -> impl Iterator<Item = &'a Export> {
+    fn on_host_of(&self, node: NodeId) -> impl Iterator<Item = &'a Export> {
         hosts_of_node(self.state, node).flat_map(|host| self.on(host)).copied()
     }
 
@@ -110,9 +110,9 @@ impl<'a> ExportsByHost<'a> {
         nodes.iter().try_for_each(|id| state.node(*id).map(drop))?;
         let named = BTreeSet::from_iter(&request.exports).into_iter().map(|name| {
             state.exports.get(name).ok_or_else(|| {
-                let words =
+                let message =
                     format!("there is no node or export `{name}`: see `cairn node list` and `cairn export list`");
-                Refusal::new(cairn_api::Code::NodeNotFound, words)
+                Refusal::new(cairn_api::Code::NodeNotFound, message)
             })
         });
         let mut exports = named.collect::<Result<Vec<_>, _>>()?;
@@ -151,7 +151,7 @@ pub(super) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &
 /// Returns the `stopped` volumes plus the clones that would stop with them. A clone stops if a group of one of its
 /// origin volumes has no readable replica left.
 pub(super) fn with_clones(
-    world: &World<'_>,
+    world: &Context<'_>,
     stopped: &BTreeSet<VolumeId>,
     stops: impl Fn(&DeviceId) -> bool,
 ) -> BTreeSet<VolumeId> {
@@ -160,14 +160,14 @@ pub(super) fn with_clones(
             group
                 .in_sync
                 .iter()
-                .all(|device| stops(device) || !world.is_sound(GroupId { volume, index }, device))
+                .all(|device| stops(device) || !world.is_replica_healthy(GroupId { volume, index }, device))
         })
     };
     stopped | &world.state.clones_of(stopped.iter().copied().filter(is_unreadable))
 }
 
 /// Maps each node to the metadata servers on the same host, as judged by their addresses.
-fn members_beside(state: &State) -> BTreeMap<NodeId, BTreeSet<u64>> {
+fn colocated_members(state: &State) -> BTreeMap<NodeId, BTreeSet<u64>> {
     let mut beside: BTreeMap<NodeId, BTreeSet<u64>> = BTreeMap::new();
     for (id, member) in state.members() {
         let host = host_of(&member.address);
@@ -188,8 +188,10 @@ pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-fn names(world: &World<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> VolumeNames {
-    let visible = volumes.iter().filter(|id| world.reaches(access, Rpc::GetVolume, **id));
+fn names(world: &Context<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> VolumeNames {
+    let visible = volumes
+        .iter()
+        .filter(|id| world.may_access(access, Rpc::GetVolume, **id));
     VolumeNames {
         count: volumes.len() as u64,
         names: visible

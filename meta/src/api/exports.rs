@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::call::Call;
 use crate::limits::{EXPORT_PAGE_MAX, EXPORT_SILENCE_MS, UNHEALTHY_MAX};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::{Refusal, exports};
 
@@ -22,12 +22,12 @@ service! {
     }
 }
 
-impl World<'_> {
+impl Context<'_> {
     pub(super) fn export_state(&self, name: &str) -> State {
         let is_recent = |at| self.now.saturating_since(at) < Duration::from_millis(EXPORT_SILENCE_MS);
-        match self.soft.exports.get(name) {
-            Some(heard) if is_recent(*heard) => State::Up,
-            None if is_recent(self.soft.heal.leader_since) => State::Unknown,
+        match self.leader.exports.get(name) {
+            Some(last_seen) if is_recent(*last_seen) => State::Up,
+            None if is_recent(self.leader.heal.leader_since) => State::Unknown,
             _ => State::Down,
         }
     }
@@ -42,24 +42,32 @@ impl World<'_> {
 }
 
 /// Returns the name and guest of up to `UNHEALTHY_MAX` of `volumes`, skipping those that the caller may not see.
-pub(super) fn guests(world: &World<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> Vec<ExportGuest> {
-    let visible = volumes.iter().filter(|id| world.reaches(access, Rpc::GetVolume, **id));
+pub(super) fn guests(world: &Context<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> Vec<ExportGuest> {
+    let visible = volumes
+        .iter()
+        .filter(|id| world.may_access(access, Rpc::GetVolume, **id));
     let shown = visible.take(UNHEALTHY_MAX).map(|id| &world.state.volumes()[id]);
-    Vec::from_iter(shown.map(|volume| ExportGuest {
-        volume: volume.name.clone(),
-        guest: volume.guests.guest.as_ref().map(|owner| owner.guest.words.clone()),
+    Vec::from_iter(shown.map(|volume| {
+        ExportGuest {
+            volume: volume.name.clone(),
+            guest: volume
+                .guests
+                .guest
+                .as_ref()
+                .map(|owner| owner.guest.description.clone()),
+        }
     }))
 }
 
-fn to_export(world: &World<'_>, access: &Access, (name, export): (&String, &exports::Export)) -> Export {
+fn to_export(world: &Context<'_>, access: &Access, (name, export): (&String, &exports::Export)) -> Export {
     let volumes = world.state.volumes_of_export(export);
-    let heard = world.soft.exports.get(name);
+    let last_seen = world.leader.exports.get(name);
     Export {
         name: name.clone(),
         host: export.host.clone(),
         listen: export.listen.clone(),
         state: world.export_state(name).into(),
-        heard_ms_ago: heard.map(|at| world.now.saturating_since(*at).as_millis() as u64),
+        heard_ms_ago: last_seen.map(|at| world.now.saturating_since(*at).as_millis() as u64),
         principal: export.principal.clone(),
         version: export.version.clone(),
         volume_count: volumes.len() as u64,
@@ -69,7 +77,7 @@ fn to_export(world: &World<'_>, access: &Access, (name, export): (&String, &expo
 
 async fn list_exports(call: Call, request: ListExportsRequest) -> Result<ListExportsResponse, Status> {
     let read = call.read(move |world, access| {
-        world.check_leads()?;
+        world.check_leader()?;
         let mut rest = world
             .state
             .exports
@@ -91,13 +99,13 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
     let name = request.name.clone();
     let removed = call.propose(
         move |world, _| {
-            world.check_leads()?;
+            world.check_leader()?;
             world.state.export(&name)?;
             match world.export_state(&name) {
                 State::Down => Ok(exports::RemoveExport { name }.into()),
                 State::Up => {
-                    let words = format!("export `{name}` is up: stop it, and wait until `cairn export list` says so");
-                    Err(Refusal::new(Code::ExportUp, words))
+                    let message = format!("export `{name}` is up: stop it, and wait until `cairn export list` says so");
+                    Err(Refusal::new(Code::ExportUp, message))
                 }
                 _ => Err(Refusal::new(
                     Code::Busy,
@@ -106,7 +114,7 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
             }
         },
         move |_, world| {
-            world.soft.exports.remove(&request.name);
+            world.leader.exports.remove(&request.name);
             RemoveExportResponse { name: request.name }
         },
     );
@@ -115,7 +123,7 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
 
 /// Returns a problem for each export that is down and has guests. An export without guests may be down, because its
 /// host may be switched off to save power.
-pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
+pub(super) fn problems(world: &Context<'_>, access: &Access) -> Vec<Problem> {
     let down = world.needed_exports(State::Down).take(UNHEALTHY_MAX);
     Vec::from_iter(down.map(|export| {
         let Export {
@@ -139,13 +147,13 @@ pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
     }))
 }
 
-pub(super) fn gauge(world: &World<'_>) {
+pub(super) fn update_metrics(world: &Context<'_>) {
     for (state, label) in [(State::Up, "up"), (State::Down, "down")] {
         let names = world
             .state
             .exports
             .keys()
-            .filter(|name| world.leads && world.export_state(name) == state);
+            .filter(|name| world.is_leader && world.export_state(name) == state);
         metrics::gauge!("cairn_meta_exports", "state" => label).set(names.count() as f64);
     }
 }

@@ -13,8 +13,8 @@ use super::nodes::device_named;
 use super::slow;
 use crate::limits::{LOAD_PAGE_MAX, LOAD_STEP_MS};
 use crate::load::history::Sums;
-use crate::load::{judge, total};
-use crate::server::driver::World;
+use crate::load::{diagnose, total};
+use crate::server::driver::Context;
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
 
@@ -28,10 +28,10 @@ service! {
 }
 
 async fn get_load_history(mut call: Call, request: GetLoadHistoryRequest) -> Result<LoadHistory, Status> {
-    let volume = request.volume.map(|it| call.about(Some(it))).transpose()?;
-    let answer = call.look(move |world, access| {
-        world.check_leads()?;
-        let load = &world.soft.load;
+    let volume = request.volume.map(|it| call.target_volume(Some(it))).transpose()?;
+    let response = call.read_local(move |world, access| {
+        world.check_leader()?;
+        let load = &world.leader.load;
         let history = if let Some(volume) = volume {
             load.volume_histories.get(&world.state.find(&volume)?.0)
         } else {
@@ -47,13 +47,13 @@ async fn get_load_history(mut call: Call, request: GetLoadHistoryRequest) -> Res
             points: points.unwrap_or_default(),
         })
     });
-    answer.await
+    response.await
 }
 
 async fn list_volume_loads(call: Call, request: ListVolumeLoadsRequest) -> Result<ListVolumeLoadsResponse, Status> {
     let ids = BTreeSet::from_iter(request.volume_ids.iter().copied().take(LOAD_PAGE_MAX));
-    let answer = call.look(move |world, access| {
-        world.check_leads()?;
+    let response = call.read_local(move |world, access| {
+        world.check_leader()?;
         let matches = |sample: &&VolumeSample| {
             (ids.is_empty() || ids.contains(&sample.volume_id))
                 && world
@@ -61,11 +61,11 @@ async fn list_volume_loads(call: Call, request: ListVolumeLoadsRequest) -> Resul
                     .volumes()
                     .get(&VolumeId(sample.volume_id))
                     .is_some_and(|volume| {
-                        access.reaches(Rpc::ListVolumeLoads, &volume.tenant, false)
+                        access.permits(Rpc::ListVolumeLoads, &volume.tenant, false)
                             && volume.name.contains(&request.name_contains)
                     })
         };
-        let mut all = Vec::from_iter(world.soft.load.volumes(world.now).filter(matches));
+        let mut all = Vec::from_iter(world.leader.load.volumes(world.now).filter(matches));
         all.sort_by_cached_key(|it| rank(request.order(), total(it.read, it.write, it.span_ms)));
         let mut read = Sums::default();
         let mut write = Sums::default();
@@ -82,13 +82,13 @@ async fn list_volume_loads(call: Call, request: ListVolumeLoadsRequest) -> Resul
             write: Some(write.load(1.0)),
         })
     });
-    answer.await
+    response.await
 }
 
 async fn list_device_loads(call: Call, request: ListDeviceLoadsRequest) -> Result<ListDeviceLoadsResponse, Status> {
-    let answer = call.look(move |world, access| {
-        world.check_leads()?;
-        let mut all = Vec::from_iter(world.soft.load.devices(world.now));
+    let response = call.read_local(move |world, access| {
+        world.check_leader()?;
+        let mut all = Vec::from_iter(world.leader.load.devices(world.now));
         all.sort_by_cached_key(|(_, it)| rank(request.order(), total(it.read, it.write, it.span_ms)));
         let page = page(&all, request.offset, request.limit);
         Ok(ListDeviceLoadsResponse {
@@ -98,19 +98,19 @@ async fn list_device_loads(call: Call, request: ListDeviceLoadsRequest) -> Resul
             total: all.len() as u32,
         })
     });
-    answer.await
+    response.await
 }
 
 async fn explain_slow(mut call: Call, request: ExplainSlowRequest) -> Result<SlowExplanation, Status> {
-    let volume = request.volume.map(|it| call.about(Some(it))).transpose()?;
-    let answer = call.look(move |world, access| {
-        world.check_leads()?;
+    let volume = request.volume.map(|it| call.target_volume(Some(it))).transpose()?;
+    let response = call.read_local(move |world, access| {
+        world.check_leader()?;
         Ok(match volume {
-            Some(volume) => slow::of_one(world, access, world.state.find(&volume)?.0),
-            None => slow::of_all(world, access),
+            Some(volume) => slow::explain_volume(world, access, world.state.find(&volume)?.0),
+            None => slow::explain_cluster(world, access),
         })
     });
-    answer.await
+    response.await
 }
 
 fn rank(order: LoadOrder, sums: Sums) -> Reverse<u64> {
@@ -135,11 +135,11 @@ fn to_io_load(sample: Option<IoSample>, span_ms: u32) -> Option<IoLoad> {
     Some(total(sample, None, span_ms).load(1.0))
 }
 
-pub(super) fn to_volume_load(world: &World<'_>, sample: &VolumeSample) -> VolumeLoad {
-    let [read_stages, write_stages] = judge::stages(sample).map(Some);
+pub(super) fn to_volume_load(world: &Context<'_>, sample: &VolumeSample) -> VolumeLoad {
+    let [read_stages, write_stages] = diagnose::stages(sample).map(Some);
     VolumeLoad {
         volume_id: sample.volume_id,
-        volume: world.state.volumes()[&VolumeId(sample.volume_id)].shown_name(),
+        volume: world.state.volumes()[&VolumeId(sample.volume_id)].display_name(),
         read: to_io_load(sample.read, sample.span_ms),
         write: to_io_load(sample.write, sample.span_ms),
         read_stages,
@@ -148,14 +148,14 @@ pub(super) fn to_volume_load(world: &World<'_>, sample: &VolumeSample) -> Volume
 }
 
 /// Returns the name of volume `id`, or `None` if the caller may not see it.
-pub(super) fn visible_name(world: &World<'_>, access: &Access, id: VolumeId) -> Option<String> {
+pub(super) fn visible_name(world: &Context<'_>, access: &Access, id: VolumeId) -> Option<String> {
     world
-        .reaches(access, Rpc::ListVolumeLoads, id)
-        .then(|| world.state.volumes()[&id].shown_name())
+        .may_access(access, Rpc::ListVolumeLoads, id)
+        .then(|| world.state.volumes()[&id].display_name())
 }
 
 fn to_device_load(
-    world: &World<'_>,
+    world: &Context<'_>,
     access: &Access,
     id: &DeviceId,
     sample: &DeviceSample,
@@ -170,7 +170,7 @@ fn to_device_load(
     Ok(DeviceLoad {
         device: id.uuid.to_string(),
         node: world.state.node(device.node)?.name.clone(),
-        path: device.life.hardware.path.clone(),
+        path: device.attributes.hardware.path.clone(),
         read: to_io_load(sample.read, sample.span_ms),
         write: to_io_load(sample.write, sample.span_ms),
         queue_us: sample.queue_us.into(),
@@ -180,7 +180,7 @@ fn to_device_load(
         volumes: sample.volumes.iter().filter_map(named).collect(),
         index_miss_percent: sample.index_miss_percent,
         slow: world
-            .soft
+            .leader
             .load
             .speeds
             .get(id)

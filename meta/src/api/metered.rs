@@ -18,25 +18,25 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 
-use super::call::{Calls, refuse};
+use super::call::{ServiceContext, refusal_status};
 use super::router::Router;
 use crate::limits::{CALL_BYTES, CALL_DEADLINE_MS, KEY_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::server::listener::Visitor;
+use crate::server::listener::RemotePeer;
 use crate::state::Refusal;
 
 /// Wraps all gRPC services and enforces the memory limit for each caller key.
 #[derive(Clone)]
-pub(crate) struct Metered {
+pub(crate) struct MeteredService {
     router: Arc<Router>,
-    calls: Arc<Calls>,
+    calls: Arc<ServiceContext>,
     /// Memory in use by each caller key. The pool itself is unlimited, because a total limit would have to grow with
     /// the cluster.
     memory: Arc<Pool<Fingerprint>>,
 }
 
-impl Metered {
-    pub(crate) fn new(calls: &Calls) -> Metered {
-        Metered {
+impl MeteredService {
+    pub(crate) fn new(calls: &ServiceContext) -> MeteredService {
+        MeteredService {
             router: Arc::new(Router::new(calls)),
             calls: Arc::new(calls.clone()),
             memory: Arc::new(Pool::new(usize::MAX)),
@@ -44,7 +44,7 @@ impl Metered {
     }
 }
 
-impl Service<Request<Body>> for Metered {
+impl Service<Request<Body>> for MeteredService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Response<Body>, Infallible>;
@@ -54,17 +54,17 @@ impl Service<Request<Body>> for Metered {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let visitor = request.extensions().get::<Arc<Visitor>>().cloned();
+        let visitor = request.extensions().get::<Arc<RemotePeer>>().cloned();
         let visitor = visitor.expect("every connection comes through the listener");
         // The listener limits unauthenticated peers. Owners of the cluster key need no limit, and their Raft streams
         // are long-lived.
-        let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_made()) else {
+        let Some(peer) = visitor.peer.as_ref().ok().filter(|peer| !peer.claims.is_self_issued()) else {
             return self.router.call(request);
         };
         let share = self.memory.share(peer.fingerprint);
         let calls = self.calls.clone();
         let fail = move |code, message: &str| {
-            let status = refuse(Refusal::new(code, message));
+            let status = refusal_status(Refusal::new(code, message));
             calls.log_refusal(&visitor, code, message);
             status
         };
@@ -74,27 +74,37 @@ impl Service<Request<Body>> for Metered {
         }
         let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
         let late = move || fail(Code::Timeout, "the request was not complete in time: try again");
-        let request = request.map(|body| Body::new(Arriving { body, deadline, late }));
+        let request = request.map(|body| {
+            Body::new(DeadlineBody {
+                body,
+                deadline,
+                on_timeout: late,
+            })
+        });
         let charge = share.charge(REQUEST_BYTES_MAX);
-        let answer = self.router.call(request);
-        Box::pin(async move { Ok(answer.await?.map(|body| Body::new(Answer { body, share, charge }))) })
+        let response = self.router.call(request);
+        Box::pin(async move {
+            Ok(response
+                .await?
+                .map(|body| Body::new(MeteredBody { body, share, charge })))
+        })
     }
 }
 
 /// A request body that fails if it has not fully arrived by the deadline.
-struct Arriving<F> {
+struct DeadlineBody<F> {
     body: Body,
     deadline: Pin<Box<Sleep>>,
-    late: F,
+    on_timeout: F,
 }
 
-impl<F: Fn() -> Status + Unpin> http_body::Body for Arriving<F> {
+impl<F: Fn() -> Status + Unpin> http_body::Body for DeadlineBody<F> {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match self.deadline.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Some(Err((self.late)()))),
+            Poll::Ready(()) => Poll::Ready(Some(Err((self.on_timeout)()))),
             Poll::Pending => Pin::new(&mut self.body).poll_frame(cx),
         }
     }
@@ -102,13 +112,13 @@ impl<F: Fn() -> Status + Unpin> http_body::Body for Arriving<F> {
 
 /// A response body, unary or streaming, whose bytes count against the caller's memory limit until the connection has
 /// sent them.
-struct Answer {
+struct MeteredBody {
     body: Body,
     share: Share,
     charge: Charge,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for MeteredBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -8,12 +8,12 @@ use cairn_api::admin::*;
 use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation, NodeId};
 use tonic::Status;
 
-use super::call::{Call, refuse};
-use super::convert::{invalid, page, parse, to_device, to_node};
+use super::call::{Call, refusal_status};
+use super::convert::{invalid, page_size, parse, to_device, to_node};
 use super::explain;
 use crate::limits::DEVICES_PER_NODE_MAX;
 use crate::limits::PAGE_MAX;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::model::DeviceState;
 use crate::state::{Refusal, State, command};
 
@@ -41,8 +41,8 @@ pub(super) fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusa
         .devices_with(uuid)
         .filter(|(_, device)| device.state != DeviceState::Replaced);
     let (id, _) = formats.max_by_key(|(_, device)| device.is_in_use()).ok_or_else(|| {
-        let words = format!("there is no device {uuid}: `cairn device list` shows those that exist");
-        Refusal::new(Code::DeviceNotFound, words)
+        let message = format!("there is no device {uuid}: `cairn device list` shows those that exist");
+        Refusal::new(Code::DeviceNotFound, message)
     })?;
     Ok(*id)
 }
@@ -52,7 +52,7 @@ fn name_of(state: &State, node: NodeId) -> String {
 }
 
 /// Iterates over the devices that have not been removed, in UUID order, starting after `after`.
-fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator<Item = Device> + 'a {
+fn devices<'a>(world: &'a Context<'_>, after: Option<DeviceUuid>) -> impl Iterator<Item = Device> + 'a {
     let incarnation = Incarnation(u64::MAX);
     let after = after.map_or(Unbounded, |uuid| Excluded(DeviceId { uuid, incarnation }));
     let all = world.state.devices().range((after, Unbounded));
@@ -60,7 +60,7 @@ fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator
 }
 
 /// Builds the list entry for a device, or returns `None` if the device was removed.
-fn listed_device(world: &World<'_>, id: &DeviceId) -> Option<Device> {
+fn listed_device(world: &Context<'_>, id: &DeviceId) -> Option<Device> {
     (world.state.devices()[id].state != DeviceState::Removed).then_some(())?;
     Some(Device {
         groups: world.state.memberships(id),
@@ -73,7 +73,7 @@ async fn list_nodes(call: Call, request: ListNodesRequest) -> Result<ListNodesRe
         let mut found = world.state.nodes().range((Excluded(NodeId(request.after)), Unbounded));
         let mut nodes = Vec::new();
         let mut device_count = 0;
-        while nodes.len() < page(request.limit)
+        while nodes.len() < page_size(request.limit)
             && device_count < PAGE_MAX
             && let Some((id, node)) = found.next()
         {
@@ -99,7 +99,7 @@ async fn list_devices(call: Call, request: ListDevicesRequest) -> Result<ListDev
         let after = Some(&request.after).filter(|after| !after.is_empty());
         let after = after.map(|after| parse(after, "a device's UUID")).transpose()?;
         let mut found = devices(world, after).peekable();
-        let mut devices = Vec::from_iter(found.by_ref().take(page(request.limit)));
+        let mut devices = Vec::from_iter(found.by_ref().take(page_size(request.limit)));
         while let Some(format) = found.next_if(|next| devices.last().is_some_and(|last| last.uuid == next.uuid)) {
             devices.push(format);
         }
@@ -114,22 +114,22 @@ async fn list_devices(call: Call, request: ListDevicesRequest) -> Result<ListDev
 async fn scrub_devices(call: Call, request: ScrubDevicesRequest) -> Result<ScrubDevicesResponse, Status> {
     let devices = request.devices;
     if devices.len() > DEVICES_PER_NODE_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "at most {DEVICES_PER_NODE_MAX} devices can be named at a time"
         ))));
     }
-    let asked = call.look(move |world, _| {
-        world.check_leads()?;
+    let requested = call.read_local(move |world, _| {
+        world.check_leader()?;
         let ids = devices.iter().map(|uuid| device_named(world.state, uuid));
         let ids: Vec<DeviceId> = ids.collect::<Result<_, _>>()?;
         if let Some(id) = ids.iter().find(|id| !world.state.devices()[id].is_in_use()) {
-            let words = format!("device {id} is not in use: `cairn node show` tells which are");
-            return Err(Refusal::new(Code::DeviceNotFound, words));
+            let message = format!("device {id} is not in use: `cairn node show` tells which are");
+            return Err(Refusal::new(Code::DeviceNotFound, message));
         }
-        ids.into_iter().for_each(|id| world.soft.want_scrub(id));
+        ids.into_iter().for_each(|id| world.leader.request_scrub(id));
         Ok(ScrubDevicesResponse { devices })
     });
-    asked.await
+    requested.await
 }
 
 async fn drain_node(
@@ -137,10 +137,15 @@ async fn drain_node(
     DrainNodeRequest { node_id, drain }: DrainNodeRequest,
 ) -> Result<DrainNodeResponse, Status> {
     let node = NodeId(node_id);
-    let answer = call.propose(
+    let response = call.propose(
         move |world, _| {
-            let silent = world.soft.known_silent(world.state, world.now)?;
-            Ok(command::DrainNode { node, drain, silent }.into())
+            let unresponsive = world.leader.known_unresponsive(world.state, world.now)?;
+            Ok(command::DrainNode {
+                node,
+                drain,
+                silent: unresponsive,
+            }
+            .into())
         },
         move |_, world| DrainNodeResponse {
             node: name_of(world.state, node),
@@ -149,7 +154,7 @@ async fn drain_node(
             replicas: world.state.replicas_on(node).count() as u64,
         },
     );
-    answer.await
+    response.await
 }
 
 async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDeviceResponse, Status> {
@@ -157,10 +162,15 @@ async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDe
         .read(move |world, _| device_named(world.state, &request.device))
         .await?;
     let drain = request.drain;
-    let answer = call.propose(
+    let response = call.propose(
         move |world, _| {
-            let silent = world.soft.known_silent(world.state, world.now)?;
-            Ok(command::DrainDevice { device, drain, silent }.into())
+            let unresponsive = world.leader.known_unresponsive(world.state, world.now)?;
+            Ok(command::DrainDevice {
+                device,
+                drain,
+                unresponsive,
+            }
+            .into())
         },
         move |_, world| DrainDeviceResponse {
             device: device.uuid.to_string(),
@@ -168,13 +178,13 @@ async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDe
             replicas: world.state.replicas_on_device(device).count() as u64,
         },
     );
-    answer.await
+    response.await
 }
 
 async fn update_node(call: Call, request: UpdateNodeRequest) -> Result<UpdateNodeResponse, Status> {
     let node = NodeId(request.node_id);
     let labels = super::volumes::edits(request.set_labels.into_iter(), request.remove_labels);
-    let answer = call.propose(
+    let response = call.propose(
         move |_, _| Ok(command::UpdateNode { node, labels }.into()),
         move |_, world| UpdateNodeResponse {
             node: name_of(world.state, node),
@@ -186,7 +196,7 @@ async fn update_node(call: Call, request: UpdateNodeRequest) -> Result<UpdateNod
                 .unwrap_or_default(),
         },
     );
-    answer.await
+    response.await
 }
 
 async fn update_device(
@@ -202,8 +212,8 @@ async fn update_device(
     let medium = medium
         .map(|name| super::space::medium(&name, "auto"))
         .transpose()
-        .map_err(refuse)?;
-    let answer = call.propose(
+        .map_err(refusal_status)?;
+    let response = call.propose(
         move |_, _| {
             Ok(command::UpdateDevice {
                 device,
@@ -222,7 +232,7 @@ async fn update_device(
             ..to_device(&device, world).unwrap_or_default()
         },
     );
-    answer.await
+    response.await
 }
 
 async fn remove_node(
@@ -252,43 +262,43 @@ async fn remove_device(call: Call, request: RemoveDeviceRequest) -> Result<Remov
 }
 
 async fn locate_device(call: Call, request: LocateDeviceRequest) -> Result<LocateDeviceResponse, Status> {
-    let answer = call.look(move |world, _| {
-        world.check_leads()?;
+    let response = call.read_local(move |world, _| {
+        world.check_leader()?;
         let device = device_named(world.state, &request.device)?;
-        let light = world.soft.disks.switch(device, request.on, world.now);
+        let light = world.leader.disks.switch_led(device, request.on, world.now);
         Ok(LocateDeviceResponse {
             answered: light.is_some(),
             error: light.map(|light| light.trouble).filter(|error| !error.is_empty()),
         })
     });
-    answer.await
+    response.await
 }
 
 async fn set_maintenance(call: Call, request: SetMaintenanceRequest) -> Result<Maintenance, Status> {
     let node = NodeId(request.node_id);
     let duration_ms = request.duration_ms;
     let force = request.force;
-    let answer = call.propose(
+    let response = call.propose(
         move |world, _| {
-            let mut silent = Vec::new();
+            let mut unresponsive = Vec::new();
             if duration_ms > 0 && !force {
-                silent = world.soft.known_silent(world.state, world.now)?;
+                unresponsive = world.leader.known_unresponsive(world.state, world.now)?;
                 // Only the leader knows which replicas lack blocks.
                 world
                     .state
-                    .check_may_stop(node, |group, device| world.is_sound(group, device))?;
+                    .check_may_stop(node, |group, device| world.is_replica_healthy(group, device))?;
             }
             Ok(command::SetMaintenance {
                 node,
                 duration_ms,
                 force,
-                silent,
+                unresponsive,
             }
             .into())
         },
         move |_, world| maintenance_of(world.state, node),
     );
-    answer.await
+    response.await
 }
 
 pub(crate) fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
@@ -301,6 +311,6 @@ pub(crate) fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
 }
 
 async fn explain_stop(call: Call, request: ExplainStopRequest) -> Result<ExplainStopResponse, Status> {
-    call.read(move |world, access| explain::stop(world, access, &request))
+    call.read(move |world, access| explain::predict_stop(world, access, &request))
         .await
 }

@@ -13,7 +13,7 @@ use super::call::Call;
 use super::status;
 use crate::limits::PROBLEMS_PER_CODE_MAX;
 use crate::server::backups::Backups;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::server::slow_changes::SlowChanges;
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
@@ -24,7 +24,7 @@ type Key = (String, String);
 
 /// A metadata server's in-memory state about health problems, such as the time at which each was first seen.
 #[derive(Default, Debug)]
-pub(crate) struct Tracker {
+pub(crate) struct ProblemTracker {
     pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) changes: SlowChanges,
     /// Commands to end mutes, which the leader has yet to propose.
@@ -32,12 +32,12 @@ pub(crate) struct Tracker {
     since_ms: BTreeMap<Key, u64>,
 }
 
-impl Tracker {
+impl ProblemTracker {
     /// Clears all state except `backups`. Called when the leader changes.
     pub(crate) fn reset(&mut self) {
-        *self = Tracker {
+        *self = ProblemTracker {
             backups: self.backups.take(),
-            ..Tracker::default()
+            ..ProblemTracker::default()
         };
     }
 }
@@ -46,13 +46,13 @@ fn key_of(problem: &Problem) -> Key {
     (problem.code.clone(), problem.subject.clone())
 }
 
-fn is_meant((code, subject): &Key, problem: &Problem) -> bool {
+fn matches_key((code, subject): &Key, problem: &Problem) -> bool {
     *code == problem.code && (subject.is_empty() || *subject == problem.subject)
 }
 
 /// Limits the number of problems per code, so that a hundred dead nodes do not hide an unavailable volume. Sorts the
 /// result with the most severe first.
-pub(super) fn bounded(mut problems: Vec<Problem>) -> Vec<Problem> {
+pub(super) fn limit_per_code(mut problems: Vec<Problem>) -> Vec<Problem> {
     let mut counts = BTreeMap::<String, usize>::new();
     problems.retain(|problem| {
         let count = counts.entry(problem.code.clone()).or_default();
@@ -70,8 +70,8 @@ pub(super) fn bounded(mut problems: Vec<Problem>) -> Vec<Problem> {
 
 /// Returns the reason why `mute` no longer applies (it expired, or the problem got worse), or `None` if it still
 /// applies.
-fn end_of(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) -> Option<&'static str> {
-    let is_worse = |it: &Problem| is_meant(key, it) && mute.extents.get(&it.subject) < Some(&it.extent);
+fn mute_end_reason(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) -> Option<&'static str> {
+    let is_worse = |it: &Problem| matches_key(key, it) && mute.extents.get(&it.subject) < Some(&it.extent);
     match mute.until_ms <= now_ms {
         true => Some("its time is over"),
         false => problems.iter().any(is_worse).then_some("the problem got worse"),
@@ -84,25 +84,25 @@ fn to_mute(key: &Key, mute: &Mute) -> admin::Mute {
         code,
         subject,
         until_unix_ms: mute.until_ms,
-        why: mute.why.clone(),
+        why: mute.reason.clone(),
         by: mute.by.clone(),
     }
 }
 
 /// Sets the start time and mute of each problem in `status`, and moves muted problems and those of severity `Notice` to
 /// `status.notices`.
-pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut ClusterStatus) {
+pub(super) fn classify(world: &mut Context<'_>, access: &Access, status: &mut ClusterStatus) {
     let now_ms = world.clocks().stamp_ms();
-    let tracker = &mut world.soft.problems;
+    let tracker = &mut world.leader.problems;
     for problem in &mut status.problems {
         problem.since_unix_ms = Some(*tracker.since_ms.entry(key_of(problem)).or_insert(now_ms));
     }
-    let sees_all = access.tenants.is_empty() && access.reaches(Rpc::GetVolume, "", false);
+    let sees_all = access.tenants.is_empty() && access.permits(Rpc::GetVolume, "", false);
     for (key, mute) in &world.state.settings().mutes {
-        if let Some(cause) = end_of(key, mute, &status.problems, now_ms) {
+        if let Some(cause) = mute_end_reason(key, mute, &status.problems, now_ms) {
             // A restricted caller sees other subjects than the operator who set the mute, so its view must not end the
             // mute.
-            if sees_all && world.leads && !tracker.ended.iter().any(|end| end.key == *key) {
+            if sees_all && world.is_leader && !tracker.ended.iter().any(|end| end.key == *key) {
                 tracker.ended.push(EndMute {
                     key: key.clone(),
                     until_ms: Some(mute.until_ms),
@@ -116,7 +116,7 @@ pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut Clus
             true => status.mutes.push(shown.clone()),
             false => (shown.why, shown.by) = Default::default(),
         }
-        for problem in status.problems.iter_mut().filter(|it| is_meant(key, it)) {
+        for problem in status.problems.iter_mut().filter(|it| matches_key(key, it)) {
             problem.mute = Some(shown.clone());
         }
     }
@@ -126,7 +126,7 @@ pub(super) fn classify(world: &mut World<'_>, access: &Access, status: &mut Clus
 
 /// Periodically evaluates the health problems without a status request, to record their start times, end mutes and
 /// update the metric.
-pub(crate) fn review(world: &mut World<'_>) {
+pub(crate) fn review(world: &mut Context<'_>) {
     let access = Access {
         name: String::new(),
         roles: Roles::of(&[Role::Operator]),
@@ -135,9 +135,9 @@ pub(crate) fn review(world: &mut World<'_>) {
     let mut status = status::with_problems(world, &access);
     classify(world, &access, &mut status);
     let all = || status.problems.iter().chain(&status.notices);
-    world.soft.problems.since_ms = all().map(|it| (key_of(it), it.since_unix_ms())).collect();
+    world.leader.problems.since_ms = all().map(|it| (key_of(it), it.since_unix_ms())).collect();
     for code in ProblemCode::ALL {
-        let is_known = world.leads || *code == ProblemCode::NoLeader;
+        let is_known = world.is_leader || *code == ProblemCode::NoLeader;
         let count = all()
             .filter(|it| is_known && it.code == code.as_str() && it.mute.is_none())
             .count();
@@ -155,12 +155,12 @@ pub(super) async fn mute_problem(call: Call, request: admin::MuteProblemRequest)
     } = request;
     let key = (code, subject);
     let muted = key.clone();
-    let make = move |world: &mut World<'_>, access: &Access| {
+    let make = move |world: &mut Context<'_>, access: &Access| {
         let mut extents = BTreeMap::<String, u64>::new();
         for problem in status::with_problems(world, access)
             .problems
             .into_iter()
-            .filter(|it| is_meant(&key, it))
+            .filter(|it| matches_key(&key, it))
         {
             let extent = extents.entry(problem.subject).or_default();
             *extent = problem.extent.max(*extent);
@@ -175,17 +175,17 @@ pub(super) async fn mute_problem(call: Call, request: admin::MuteProblemRequest)
         Ok(MuteProblem {
             key,
             duration_ms,
-            why,
+            reason: why,
             extents,
         }
         .into())
     };
-    let answer = call.propose(make, move |_, world| {
+    let response = call.propose(make, move |_, world| {
         // A command applied in the same batch may already have ended the mute.
         let mute = world.state.settings().mutes.get(&muted);
         mute.map(|mute| to_mute(&muted, mute)).unwrap_or_default()
     });
-    answer.await
+    response.await
 }
 
 pub(super) async fn unmute_problem(
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_thousand_dead_nodes_do_not_hide_an_unavailable_volume() {
         let worst = Problem::new(ProblemCode::VolumesUnavailable, "");
-        let shown = bounded((0..1000).map(down).chain([worst.clone()]).collect());
+        let shown = limit_per_code((0..1000).map(down).chain([worst.clone()]).collect());
         assert_eq!((&shown[0], shown.len()), (&worst, PROBLEMS_PER_CODE_MAX + 2));
         assert_eq!(shown[1..].iter().map(|it| it.extent).sum::<u64>(), 1000);
     }
@@ -221,12 +221,12 @@ mod tests {
     fn a_mute_covers_neither_another_subject_nor_a_larger_extent() {
         let mute = Mute {
             until_ms: 10,
-            why: String::new(),
+            reason: String::new(),
             by: String::new(),
             extents: [("1".into(), 1)].into(),
         };
         let holds = |subject: &str, problems: &[Problem], now_ms| {
-            end_of(&("node-down".into(), subject.into()), &mute, problems, now_ms).is_none()
+            mute_end_reason(&("node-down".into(), subject.into()), &mute, problems, now_ms).is_none()
         };
         assert!(holds("", &[down(1)], 9) && holds("", &[], 9) && holds("1", &[down(1), down(2)], 9));
         assert!(!holds("", &[down(1)], 10) && !holds("", &[down(2)], 9) && !holds("1", &[down(1).with_extent(2)], 9));

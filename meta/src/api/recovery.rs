@@ -6,34 +6,35 @@ use std::time::Duration;
 use cairn_api::admin::Problem;
 use cairn_api::admin::*;
 use cairn_api::{Code, ProblemCode, admin, internal};
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::REVOKED_KEYS_MAX;
+use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::pool::Charge;
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{invalid, parse};
 use crate::api::volumes::volume_of;
 use crate::limits::{CLIENTS_RETURN_MS, MISSING_LISTED_MAX, PAGE_MAX};
-use crate::server::driver::World;
-use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Found, Sight};
+use crate::server::driver::Context;
+use crate::state::recovery::{AdoptVolume, Coverage, DiscardFound, DiscoveredVolume, FinishRecovery};
 use crate::state::{Refusal, State};
 
-pub(crate) fn found_volume(volume: &internal::FoundVolume) -> Result<FoundVolume, Refusal> {
-    FoundVolume::try_from(volume)
+pub(crate) fn found_volume(volume: &internal::FoundVolume) -> Result<VolumeReport, Refusal> {
+    VolumeReport::try_from(volume)
         .map_err(|error| invalid(format!("the report of volume {}: {error}", volume.volume_id)))
 }
 
 pub(crate) async fn get_recovery(call: Call, _: GetRecoveryRequest) -> Result<Recovery, Status> {
-    let place = call.calls.overviews.share(call.caller.key).take(1);
-    let place = place.ok_or_else(|| refuse(Refusal::new(Code::Busy, "earlier calls are still at work: try again")))?;
-    overview(call.read(|world, _| Ok(moment(world))).await?, Some(place)).await
+    let place = call.calls.overviews.share(call.caller.key).try_charge(1);
+    let place =
+        place.ok_or_else(|| refusal_status(Refusal::new(Code::Busy, "earlier calls are still at work: try again")))?;
+    overview(call.read(|world, _| Ok(capture_state(world))).await?, Some(place)).await
 }
 
 fn uuids(list: &[String]) -> Result<Vec<DeviceUuid>, Status> {
     list.iter()
-        .map(|text| parse(text, "a device's UUID").map_err(refuse))
+        .map(|text| parse(text, "a device's UUID").map_err(refusal_status))
         .collect()
 }
 
@@ -48,8 +49,8 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
             false => Ok(finish.into()),
         },
         |_, world| {
-            ask_for_usage(world);
-            moment(world)
+            request_usage(world);
+            capture_state(world)
         },
     );
     overview(finished.await?, None).await
@@ -64,7 +65,7 @@ pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Res
     let adopted = call.propose(
         |_, _| Ok(adopt.into()),
         |outcome, world| {
-            ask_for_usage(world);
+            request_usage(world);
             volume_of(outcome)
         },
     );
@@ -76,7 +77,7 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
         volume: VolumeId(request.volume_id),
     };
     overview(
-        call.propose(|_, _| Ok(discard.into()), |_, world| moment(world))
+        call.propose(|_, _| Ok(discard.into()), |_, world| capture_state(world))
             .await?,
         None,
     )
@@ -85,24 +86,25 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
 
 /// Makes all nodes report their space usage again, because reports about volumes that were not yet served were
 /// discarded.
-fn ask_for_usage(world: &mut World<'_>) {
-    world.soft.heal.usage = Default::default();
+fn request_usage(world: &mut Context<'_>) {
+    world.leader.heal.usage = Default::default();
 }
 
 /// Whether the recovery should still wait for running clients to report. After `finish`, a client that the state does
 /// not know would need a new credential.
-fn awaits_clients(world: &World<'_>) -> bool {
+fn awaits_clients(world: &Context<'_>) -> bool {
     let state = world.state;
-    let view = &world.soft.heal;
+    let view = &world.leader.heal;
     let is_within = |ms| world.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
-    let is_awaited =
-        |(id, found): (&VolumeId, &Found)| found.holder.is_none() && view.is_held(*id, world.state, world.now);
+    let is_awaited = |(id, found): (&VolumeId, &DiscoveredVolume)| {
+        found.holder.is_none() && view.is_held(*id, world.state, world.now)
+    };
     let (any_ms, holder_ms) = CLIENTS_RETURN_MS;
-    state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.found().iter().any(is_awaited))
+    state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.discovered().iter().any(is_awaited))
 }
 
 /// Returns a copy of the state, and whether the recovery is still waiting for clients to report.
-fn moment(world: &World<'_>) -> (State, bool) {
+fn capture_state(world: &Context<'_>) -> (State, bool) {
     (world.state.clone(), awaits_clients(world))
 }
 
@@ -115,7 +117,7 @@ async fn overview((state, awaits_clients): (State, bool), place: Option<Charge>)
         describe(&state, awaits_clients)
     })
     .await;
-    described.map_err(|error| refuse(Refusal::new(Code::Internal, error.to_string())))
+    described.map_err(|error| refusal_status(Refusal::new(Code::Internal, error.to_string())))
 }
 
 fn describe(state: &State, awaits_clients: bool) -> Recovery {
@@ -132,10 +134,10 @@ fn describe(state: &State, awaits_clients: bool) -> Recovery {
         .iter()
         .filter(|name| state.principals.contains_key(*name));
     Recovery {
-        recovering: recovery.is_on,
+        recovering: recovery.is_active,
         incarnation: state.incarnation().0,
         source_unix_ms: Some(recovery.source_ms).filter(|ms| *ms != 0),
-        nodes_heard: Vec::from_iter(BTreeSet::from_iter(recovery.heard.iter().filter_map(node_of))),
+        nodes_heard: Vec::from_iter(BTreeSet::from_iter(recovery.reported.iter().filter_map(node_of))),
         missing_devices: state
             .missing_devices()
             .into_iter()
@@ -153,18 +155,20 @@ fn describe(state: &State, awaits_clients: bool) -> Recovery {
     }
 }
 
-pub(crate) fn to_found(state: &State, id: VolumeId, found: &Found) -> RecoveredVolume {
-    let sight = match found.sight(&state.recovery().heard) {
-        Sight::Whole => RecoveredState::Complete,
-        Sight::Short => RecoveredState::Incomplete,
-        Sight::NotSeen => RecoveredState::NotSeen,
+pub(crate) fn to_found(state: &State, id: VolumeId, found: &DiscoveredVolume) -> RecoveredVolume {
+    let sight = match found.coverage(&state.recovery().reported) {
+        Coverage::Complete => RecoveredState::Complete,
+        Coverage::Partial => RecoveredState::Incomplete,
+        Coverage::Missing => RecoveredState::NotSeen,
     };
     RecoveredVolume {
         id: id.0,
         name: found.name().unwrap_or_default().to_string(),
         size_bytes: found.record.as_ref().map_or(0, |volume| volume.size_bytes),
         state: sight.into(),
-        may_be_newer: found.named().any(|device| state.wants_found(&device)),
+        may_be_newer: found
+            .listed_devices()
+            .any(|device| state.awaits_replica_report(&device)),
     }
 }
 
@@ -182,7 +186,7 @@ fn undecided(state: &State) -> Vec<RecoveredVolume> {
         may_be_newer: true,
     });
     state
-        .found()
+        .discovered()
         .iter()
         .map(|(id, found)| to_found(state, *id, found))
         .chain(newer)
@@ -190,7 +194,7 @@ fn undecided(state: &State) -> Vec<RecoveredVolume> {
 }
 
 /// Passes the recovery-related problems for `cairn status` to the callback `say`.
-pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
+pub(crate) fn problems(world: &Context<'_>, say: &mut impl FnMut(Problem)) {
     let state = world.state;
     if let Err(refusal) = state.check_not_recovering().and_then(|()| world.check_not_behind()) {
         let is_behind = refusal.code == Code::MetadataBehind;
@@ -222,13 +226,13 @@ pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
         (
             ProblemCode::AttachmentUnknown,
             unclaimed
-                .filter(|id| world.soft.heal.is_held(**id, world.state, world.now))
+                .filter(|id| world.leader.heal.is_held(**id, world.state, world.now))
                 .count(),
             "whose client has not reported since the recovery, and may need a new credential",
         ),
         (
             ProblemCode::VolumesNotServed,
-            state.found().len(),
+            state.discovered().len(),
             "that are not served since the recovery",
         ),
         (

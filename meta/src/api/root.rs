@@ -9,7 +9,7 @@ use cairn_trust::{Role, RootStep};
 use tonic::Status;
 
 use crate::api::access::public_key;
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{self, invalid};
 use crate::limits::PAGE_MAX;
 use crate::state::command::{EndRootStep, NoteRootStep, RotateRoot};
@@ -24,10 +24,10 @@ pub(super) async fn refresh_credential(
     let calls = call.calls.clone();
     let name = call.caller.name.clone();
     let read = call.read(move |world, access| {
-        world.check_leads()?;
+        world.check_leader()?;
         let state = world.state;
         if state.root_step().is_some() && !request.client_id.is_empty() {
-            world.heard_client_step((convert::client_id(&request.client_id)?, access.name.clone()), step);
+            world.record_client_step((convert::client_id(&request.client_id)?, access.name.clone()), step);
         }
         // Exclude keys with the `Meta` role: they are stored next to the old cluster key, so an attacker who stole that
         // has them too.
@@ -70,7 +70,7 @@ fn public_key_of(call: &Call, bytes: &[u8]) -> Result<Option<cairn_proto::keys::
 
 pub(super) async fn rotate_root(call: Call, request: RotateRootRequest) -> Result<RootRotation, Status> {
     if request.certificate.len() > CERTIFICATE_BYTES_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a certificate has at most {CERTIFICATE_BYTES_MAX} bytes"
         ))));
     }
@@ -92,11 +92,11 @@ pub(super) async fn finish_root_rotation(
     request: FinishRootRotationRequest,
 ) -> Result<RootRotation, Status> {
     if request.without.len() > PAGE_MAX {
-        return Err(refuse(invalid(format!("leave out at most {PAGE_MAX} names"))));
+        return Err(refusal_status(invalid(format!("leave out at most {PAGE_MAX} names"))));
     }
     let without = request.without.clone();
     let read = call.read(move |world, _| {
-        world.check_leads()?;
+        world.check_leader()?;
         let nodes = BTreeSet::from_iter(world.state.nodes().values().map(|node| &node.name));
         let is_known = |name: &String| world.state.principals.contains_key(name) || nodes.contains(name);
         if let Some(name) = without.iter().find(|name| !is_known(name)) {

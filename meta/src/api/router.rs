@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use cairn_api::client::{BytesCodec, show_level};
+use cairn_api::client::{BytesCodec, attach_level};
 use prost::{Message, Name};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
@@ -22,14 +22,14 @@ use tonic::codegen::{BoxFuture, BoxStream, Service, http};
 use tonic::server::Grpc;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::{Call, Calls};
+use super::call::{Call, ServiceContext};
 use crate::state::access::Rpc;
 
 /// A handler's future, with the message types erased.
-type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
+type HandlerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
 
 /// A handler whose messages are bytes. `In` and `Out` are one message or a stream of them.
-type Erased<In, Out> = Arc<dyn Fn(Call, In) -> Result<Pending<Out>, Status> + Send + Sync>;
+type ErasedHandler<In, Out> = Arc<dyn Fn(Call, In) -> Result<HandlerFuture<Out>, Status> + Send + Sync>;
 
 /// The handler of one gRPC method.
 pub(crate) struct Method {
@@ -42,9 +42,9 @@ pub(crate) struct Method {
 }
 
 enum Handler {
-    Unary(Erased<Bytes, Bytes>),
-    ServerStreaming(Erased<Bytes, ResponseStream>),
-    ClientStreaming(Erased<Streaming<Bytes>, Bytes>),
+    Unary(ErasedHandler<Bytes, Bytes>),
+    ServerStreaming(ErasedHandler<Bytes, ResponseStream>),
+    ClientStreaming(ErasedHandler<Streaming<Bytes>, Bytes>),
 }
 
 impl Method {
@@ -145,7 +145,7 @@ pub(crate) struct ServiceMethods {
 
 /// The table of all methods, by their HTTP path.
 pub(crate) struct Router {
-    calls: Calls,
+    calls: ServiceContext,
     routes: BTreeMap<String, Route>,
 }
 
@@ -158,7 +158,7 @@ struct Route {
 }
 
 impl Router {
-    pub(crate) fn new(calls: &Calls) -> Router {
+    pub(crate) fn new(calls: &ServiceContext) -> Router {
         let routes = routes();
         let calls = calls.clone();
         Router { calls, routes }
@@ -193,7 +193,7 @@ impl Router {
         }
     }
 
-    fn service<In, Out>(&self, rpc: Rpc, handler: &Erased<In, Out>) -> MethodService<In, Out> {
+    fn service<In, Out>(&self, rpc: Rpc, handler: &ErasedHandler<In, Out>) -> MethodService<In, Out> {
         MethodService {
             calls: self.calls.clone(),
             rpc,
@@ -220,15 +220,15 @@ fn routes() -> BTreeMap<String, Route> {
 
 /// Adapts one handler to tonic's `Service` interface. Converts the request into a [`Call`] before it runs the handler.
 struct MethodService<In, Out> {
-    calls: Calls,
+    calls: ServiceContext,
     rpc: Rpc,
-    handler: Erased<In, Out>,
+    handler: ErasedHandler<In, Out>,
 }
 
 impl<In, Out: 'static> Service<Request<In>> for MethodService<In, Out> {
     type Response = Response<Out>;
     type Error = Status;
-    type Future = Pending<Response<Out>>;
+    type Future = HandlerFuture<Response<Out>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
@@ -240,7 +240,7 @@ impl<In, Out: 'static> Service<Request<In>> for MethodService<In, Out> {
         let calls = self.calls.clone();
         Box::pin(async move {
             let mut response = Response::new(pending?.await?);
-            show_level(response.metadata_mut(), calls.succession().level());
+            attach_level(response.metadata_mut(), calls.succession().level());
             Ok(response)
         })
     }

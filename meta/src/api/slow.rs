@@ -10,52 +10,52 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 
 use super::load::{to_volume_load, visible_name};
 use crate::limits::{SLOW_EXAMINED_MAX, SLOW_NAMED_MAX};
-use crate::load::judge::{self, Cause, Finding};
+use crate::load::diagnose::{self, Cause, Finding};
 use crate::load::latency_us;
 use crate::load::speed::Slowness;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
 
-pub(super) fn of_one(world: &World<'_>, access: &Access, id: VolumeId) -> SlowExplanation {
+pub(super) fn explain_volume(world: &Context<'_>, access: &Access, id: VolumeId) -> SlowExplanation {
     let idle = VolumeSample {
         volume_id: id.0,
         span_ms: 1000,
         ..Default::default()
     };
-    let sample = world.soft.load.volume(world.now, id);
+    let sample = world.leader.load.volume(world.now, id);
     SlowExplanation {
         volumes: vec![explain(world, access, sample.unwrap_or(&idle))],
         examined: sample.is_some().into(),
     }
 }
 
-pub(super) fn of_all(world: &World<'_>, access: &Access) -> SlowExplanation {
-    let mut all = Vec::from_iter(world.soft.load.volumes(world.now));
+pub(super) fn explain_cluster(world: &Context<'_>, access: &Access) -> SlowExplanation {
+    let mut all = Vec::from_iter(world.leader.load.volumes(world.now));
     all.sort_by_cached_key(|sample| Reverse(latency_us(sample)));
     let visible = all
         .into_iter()
-        .filter(|it| world.reaches(access, Rpc::ExplainSlow, VolumeId(it.volume_id)));
-    let mut answer = SlowExplanation::default();
+        .filter(|it| world.may_access(access, Rpc::ExplainSlow, VolumeId(it.volume_id)));
+    let mut response = SlowExplanation::default();
     for sample in visible.take(SLOW_EXAMINED_MAX) {
-        answer.examined += 1;
-        answer
+        response.examined += 1;
+        response
             .volumes
             .extend(Some(explain(world, access, sample)).filter(|it| !it.causes.is_empty()));
-        if answer.volumes.len() == SLOW_NAMED_MAX {
+        if response.volumes.len() == SLOW_NAMED_MAX {
             break;
         }
     }
-    answer
+    response
 }
 
-fn explain(world: &World<'_>, access: &Access, sample: &VolumeSample) -> SlowVolume {
+fn explain(world: &Context<'_>, access: &Access, sample: &VolumeSample) -> SlowVolume {
     let id = VolumeId(sample.volume_id);
     let members = world
         .state
         .groups_of(id)
         .flat_map(|(_, group)| group.in_sync.iter().chain(&group.joining).chain(&group.stale));
-    let found = judge::causes(&world.soft.load, world.now, sample, &members.copied().collect());
+    let found = diagnose::causes(&world.leader.load, world.now, sample, &members.copied().collect());
     let load = to_volume_load(world, sample);
     SlowVolume {
         message: waits::of_volume(world, id).map_or_else(|| summary(&load), |wait| wait.message),
@@ -97,20 +97,20 @@ fn summary(load: &VolumeLoad) -> String {
 }
 
 /// Returns the name of the device's node, and a description of the device for messages.
-fn place(world: &World<'_>, id: &DeviceId) -> Option<(String, String)> {
+fn describe_device(world: &Context<'_>, id: &DeviceId) -> Option<(String, String)> {
     let device = world.state.devices().get(id)?;
     let node = world.state.nodes().get(&device.node)?.name.clone();
-    let words = format!(
+    let message = format!(
         "device {:.8} of `{node}` ({})",
         id.uuid.to_string(),
-        device.life.hardware.path
+        device.attributes.hardware.path
     );
-    Some((node, words))
+    Some((node, message))
 }
 
-fn to_cause(world: &World<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {
+fn to_cause(world: &Context<'_>, access: &Access, load: &VolumeLoad, finding: &Finding) -> SlowCause {
     let id = finding.device.filter(|_| access.check(Rpc::ListDeviceLoads).is_ok());
-    let (node, device) = id.and_then(|id| place(world, &id)).unzip();
+    let (node, device) = id.and_then(|id| describe_device(world, &id)).unzip();
     let neighbour = match finding.cause {
         Cause::Neighbour { volume, .. } => visible_name(world, access, volume),
         _ => None,
@@ -124,9 +124,9 @@ fn to_cause(world: &World<'_>, access: &Access, load: &VolumeLoad, finding: &Fin
         uuid: &id.map(|id| id.uuid.to_string()).unwrap_or_default(),
         neighbour: neighbour.as_deref(),
     };
-    let (kind, fact, mut cure) = words(finding.cause, &names);
+    let (kind, fact, mut cure) = describe_cause(finding.cause, &names);
     if id != finding.device && neighbour.is_none() {
-        cure = ASK_OPERATOR.to_string();
+        cure = CONTACT_OPERATOR.to_string();
     }
     let hidden = if finding.waited_percent == 0 {
         " The volume hardly waits for it now."
@@ -142,7 +142,7 @@ fn to_cause(world: &World<'_>, access: &Access, load: &VolumeLoad, finding: &Fin
     }
 }
 
-const ASK_OPERATOR: &str = "Tell the cluster's operator";
+const CONTACT_OPERATOR: &str = "Tell the cluster's operator";
 
 /// Names to use in the explanation of a slow volume. Names that the caller may not see are replaced with generic text.
 struct Names<'a> {
@@ -155,7 +155,7 @@ struct Names<'a> {
 }
 
 /// Returns the kind of `cause`, a message that describes it, and a suggested remedy.
-fn words(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
+fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
     let Names {
         volume,
         export,
@@ -201,7 +201,7 @@ fn words(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
             (
                 Kind::Neighbour,
                 format!("{who} causes {percent} % of the work of {device}"),
-                cure.unwrap_or(ASK_OPERATOR.into()),
+                cure.unwrap_or(CONTACT_OPERATOR.into()),
             )
         }
         Cause::Rebuild { percent } => (
@@ -237,10 +237,11 @@ fn check_disk(uuid: &str) -> String {
 
 /// Returns a `device-slow` problem for each slow device. Skips empty devices, which affect no volume, and devices that
 /// are down, which are reported separately.
-pub(super) fn problems(world: &World<'_>) -> Vec<Problem> {
-    let slow = world.soft.load.speeds.iter().filter_map(|(id, speed)| {
+pub(super) fn problems(world: &Context<'_>) -> Vec<Problem> {
+    let slow = world.leader.load.speeds.iter().filter_map(|(id, speed)| {
         let slowness = speed.problem(world.now)?;
-        let (_, device) = place(world, id).filter(|_| world.hears(id) && !world.state.groups_on(id).is_empty())?;
+        let (_, device) =
+            describe_device(world, id).filter(|_| world.is_device_live(id) && !world.state.groups_on(id).is_empty())?;
         let uuid = id.uuid.to_string();
         let message = format!("{}. {}", slow_device(&device, slowness), check_disk(&uuid));
         Some(Problem::new(ProblemCode::DeviceSlow, message).about(uuid))

@@ -11,18 +11,18 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::call::Call;
-use crate::api::convert::{generation, invalid, page, present, request_id, selector, to_volume, uuid_text};
-use crate::api::internal::tasks::pursue;
+use crate::api::convert::{generation, invalid, non_empty, page_size, request_id, selector, to_volume, uuid_text};
+use crate::api::internal::tasks::submit_and_wait;
 use crate::limits::{
-    DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, MARK_POLL_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX,
-    WISH_WAIT_MS,
+    DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, JOB_REQUEST_WAIT_MS, MARK_POLL_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS,
+    VOLUMES_AT_ONCE_MAX,
 };
-use crate::server::driver::World;
-use crate::snapshot_jobs::Wish;
+use crate::server::driver::Context;
+use crate::snapshot_jobs::JobRequest;
 use crate::state::access::{Access, Rpc};
-use crate::state::codec::Code as _;
-use crate::state::command::{self, Selector};
-use crate::state::history::{self, Details, Kind, RequestId, Target};
+use crate::state::codec::Codec as _;
+use crate::state::command::{self, VolumeRef};
+use crate::state::history::{self, RequestId, RollbackTarget, SnapshotKind, SnapshotOptions};
 use crate::state::{Refusal, model};
 
 service! {
@@ -36,7 +36,7 @@ service! {
     }
 }
 
-impl<'a> World<'a> {
+impl<'a> Context<'a> {
     /// Returns the volume of `snapshot` if the caller may access the volume or the snapshot is public. Otherwise fails.
     pub(crate) fn volume_of(
         &self,
@@ -48,7 +48,7 @@ impl<'a> World<'a> {
         access.check_volume(self.state, rpc, &volume, |id| self.repairs(access, id))?;
         let (id, found) = self.state.find(&volume)?;
         let is_public = || layer_of(found, snapshot).is_ok_and(|layer| self.state.is_public(id, layer));
-        match self.reaches(access, rpc, id) || is_public() {
+        match self.may_access(access, rpc, id) || is_public() {
             true => Ok((id, found)),
             false => Err(access.not_found(&volume)),
         }
@@ -68,16 +68,16 @@ pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
 
 /// Whether the devices have yet to confirm that they froze `snapshot`. Also checks the leader's in-memory view, which
 /// learns of a confirmation shortly before the replicated state.
-pub(super) fn is_unconfirmed(world: &World<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
-    snapshot.is_unconfirmed() && world.soft.heal.frozen_cut(world.state, id) < snapshot.cut
+pub(super) fn is_unconfirmed(world: &Context<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
+    snapshot.is_unconfirmed() && world.leader.heal.frozen_cut(world.state, id) < snapshot.cut
 }
 
-pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Option<admin::Snapshot> {
+pub(crate) fn to_snapshot(world: &Context<'_>, id: VolumeId, layer: Layer) -> Option<admin::Snapshot> {
     let volume = world.state.volumes().get(&id)?;
     let snapshot = volume.history.snapshots.get(&layer)?;
     let bytes = match snapshot.kind {
-        Kind::Mark => Some(Default::default()),
-        Kind::Kept | Kind::Hidden => world.soft.heal.usage.of_view(world.state, id, layer),
+        SnapshotKind::Bookmark => Some(Default::default()),
+        SnapshotKind::Live | SnapshotKind::Hidden => world.leader.heal.usage.of_view(world.state, id, layer),
     };
     Some(admin::Snapshot {
         id: uuid_text(snapshot.id(id, layer)),
@@ -89,8 +89,8 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         size_bytes: snapshot.size_bytes,
         taken_unix_ms: snapshot.taken_ms,
         clones: snapshot.clones.len() as u32,
-        consistency_group_id: snapshot.is_of_several.then(|| uuid_text(snapshot.request.0)),
-        schedule: present(&snapshot.schedule),
+        consistency_group_id: snapshot.is_multi_volume.then(|| uuid_text(snapshot.request.0)),
+        schedule: non_empty(&snapshot.schedule),
         expires_unix_ms: snapshot.expires_ms,
         locked_until_unix_ms: snapshot.lock.map(|lock| lock.until_ms),
         public: snapshot.public,
@@ -98,10 +98,10 @@ pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         freeze_failure: snapshot.freeze_failure.clone(),
         unconfirmed: is_unconfirmed(world, id, snapshot),
         labels: snapshot.labels.clone(),
-        creator: present(&snapshot.creator),
-        bookmark: snapshot.kind == Kind::Mark,
+        creator: non_empty(&snapshot.creator),
+        bookmark: snapshot.kind == SnapshotKind::Bookmark,
         view: snapshot.view.map(|view| view.0),
-        hidden: snapshot.kind == Kind::Hidden,
+        hidden: snapshot.kind == SnapshotKind::Hidden,
         may_have_clones: snapshot.may_have_clones,
         new_bytes: bytes.map(|bytes| bytes.new),
         exclusive_bytes: bytes.map(|bytes| bytes.exclusive),
@@ -136,7 +136,7 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
             world.check_grant_is_new(id)?;
             names.push((id, snapshot.name));
         }
-        let details = Details {
+        let details = SnapshotOptions {
             id: RequestId(if request.id.is_empty() {
                 id_of_names(&names)
             } else {
@@ -145,15 +145,15 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
             labels: request.labels,
             lifetime_ms: request.lifetime_ms,
             freeze: request.freeze,
-            ..Details::default()
+            ..SnapshotOptions::default()
         };
         Ok((names, details))
     });
     let (names, details) = read.await?;
-    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
-    if let Some(waits_for) = pursue(
+    let end = Instant::now() + Duration::from_millis(JOB_REQUEST_WAIT_MS);
+    if let Some(waits_for) = submit_and_wait(
         &call,
-        Wish::Snapshots {
+        JobRequest::Snapshots {
             names: names.clone(),
             details,
         },
@@ -167,9 +167,11 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
     }
     loop {
         let names = names.clone();
-        let answer = call.look(move |world, _| confirmed(world, &names)).await?;
-        if answer.waits_for.is_none() || Instant::now() >= end {
-            return Ok(answer);
+        let response = call
+            .read_local(move |world, _| confirmed_response(world, &names))
+            .await?;
+        if response.waits_for.is_none() || Instant::now() >= end {
+            return Ok(response);
         }
         tokio::time::sleep(Duration::from_millis(MARK_POLL_MS)).await;
     }
@@ -177,30 +179,33 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
 
 /// Builds the response for the committed snapshots `names`. They count as taken only once their devices have frozen
 /// them (rule T2); until then the response has only `waits_for`.
-fn confirmed(world: &mut World<'_>, names: &[(VolumeId, String)]) -> Result<CreateSnapshotsResponse, Refusal> {
-    world.check_leads()?;
+fn confirmed_response(
+    world: &mut Context<'_>,
+    names: &[(VolumeId, String)],
+) -> Result<CreateSnapshotsResponse, Refusal> {
+    world.check_leader()?;
     let state = world.state;
-    let mut answer = CreateSnapshotsResponse::default();
+    let mut response = CreateSnapshotsResponse::default();
     for (id, name) in names {
-        let (_, volume) = state.find(&Selector::Id(*id))?;
+        let (_, volume) = state.find(&VolumeRef::Id(*id))?;
         let (layer, snapshot) = volume
             .history
             .named(name)
             .ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))?;
         if is_unconfirmed(world, *id, snapshot) {
-            world.soft.heal.want_frozen(state, *id, world.now);
-            answer.waits_for = Some(format!("the devices of volume `{}` to confirm it", volume.name));
+            world.leader.heal.request_frozen(state, *id, world.now);
+            response.waits_for = Some(format!("the devices of volume `{}` to confirm it", volume.name));
         }
-        answer.snapshots.extend(to_snapshot(world, *id, layer));
+        response.snapshots.extend(to_snapshot(world, *id, layer));
     }
-    if answer.waits_for.is_some() {
-        answer.snapshots.clear();
+    if response.waits_for.is_some() {
+        response.snapshots.clear();
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackResponse, Status> {
-    let is_check = call.is_check;
+    let is_check = call.is_dry_run;
     let read = call.read(move |world, access| {
         check_count(request.targets.len(), VOLUMES_AT_ONCE_MAX)?;
         let mut targets = Vec::new();
@@ -208,7 +213,7 @@ async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackRespo
             let snapshot = target.snapshot.unwrap_or_default();
             let (id, volume) = world.volume_of(access, Rpc::RollBack, &snapshot)?;
             world.check_grant_is_new(id)?;
-            targets.push(Target {
+            targets.push(RollbackTarget {
                 volume: id,
                 snapshot: layer_of(volume, &snapshot)?,
                 generation: generation(target.generation)?,
@@ -223,23 +228,23 @@ async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackRespo
         };
         if is_check {
             world.state.check_rollback(&rollback)?;
-            return Err(crate::api::call::checked());
+            return Err(crate::api::call::dry_run_status());
         }
         Ok(rollback)
     });
     let rollback = read.await?;
-    if let Some(waits_for) = pursue(&call, Wish::RollBack(rollback.clone())).await? {
+    if let Some(waits_for) = submit_and_wait(&call, JobRequest::RollBack(rollback.clone())).await? {
         return Ok(RollBackResponse {
             waits_for: Some(waits_for),
             ..Default::default()
         });
     }
-    let done = call.look(move |world, _| {
-        let mut answer = RollBackResponse::default();
+    let done = call.read_local(move |world, _| {
+        let mut response = RollBackResponse::default();
         for target in rollback.targets {
-            let (id, volume) = world.state.find(&Selector::Id(target.volume))?;
-            answer.volumes.push(to_volume(id, volume));
-            answer.undone.extend(
+            let (id, volume) = world.state.find(&VolumeRef::Id(target.volume))?;
+            response.volumes.push(to_volume(id, volume));
+            response.undone.extend(
                 volume
                     .history
                     .rollback
@@ -247,7 +252,7 @@ async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackRespo
                     .and_then(|last| to_snapshot(world, id, last.undone)),
             );
         }
-        Ok(answer)
+        Ok(response)
     });
     done.await
 }
@@ -302,7 +307,7 @@ async fn delete_snapshots(call: Call, request: DeleteSnapshotsRequest) -> Result
 }
 
 fn deletion(
-    world: &World<'_>,
+    world: &Context<'_>,
     access: &Access,
     request: &DeleteSnapshotsRequest,
 ) -> Result<(command::DeleteSnapshots, Vec<admin::Snapshot>), Refusal> {
@@ -341,14 +346,14 @@ fn deletion(
     ))
 }
 
-fn check_not_read(world: &World<'_>, snapshot: (VolumeId, Layer), name: &str) -> Result<(), Refusal> {
-    if let Some(reader) = world.soft.readers.reader_of(snapshot, world.now) {
+fn check_not_read(world: &Context<'_>, snapshot: (VolumeId, Layer), name: &str) -> Result<(), Refusal> {
+    if let Some(reader) = world.leader.readers.reader_of(snapshot, world.now) {
         return Err(Refusal::new(
             Code::SnapshotInUse,
             format!("snapshot `{name}` is open in {reader}: close it there, or say --force"),
         ));
     }
-    if world.now.saturating_since(world.soft.heal.leader_since) < Duration::from_millis(FIRST_REPORTS_MS) {
+    if world.now.saturating_since(world.leader.heal.leader_since) < Duration::from_millis(FIRST_REPORTS_MS) {
         return Err(Refusal::new(
             Code::Busy,
             "a new leader is just finding out who reads snapshots: try again",
@@ -361,7 +366,7 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
     let only = request
         .volume
         .take()
-        .map(|volume| call.about(Some(volume)))
+        .map(|volume| call.target_volume(Some(volume)))
         .transpose()?;
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
@@ -375,14 +380,14 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
             .transpose()?
             .map(RequestId);
         // The first volume may have no snapshot left to list.
-        let count = page(request.limit) + 2;
+        let count = page_size(request.limit) + 2;
         let ids = match (&only, taken_by) {
             (Some(only), _) => vec![world.state.find(only)?.0],
             (None, None) => world.listed(access, Rpc::ListSnapshots, listing, from, count),
             (None, Some(taken_by)) => {
                 let all = world.state.lookup().volumes_by_request.of(taken_by).copied();
                 all.skip_while(|id| *id < after.unwrap_or_default().0)
-                    .filter(|id| world.reaches(access, Rpc::ListSnapshots, *id))
+                    .filter(|id| world.may_access(access, Rpc::ListSnapshots, *id))
                     .filter(|id| world.state.volumes()[id].offers_snapshots())
                     .take(count)
                     .collect()
@@ -390,7 +395,7 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
         };
         let volumes = ids.iter().map(|id| (id, &world.state.volumes()[id]));
         let keys = volumes.flat_map(|(id, volume)| {
-            let is_own = world.reaches(access, Rpc::ListSnapshots, *id);
+            let is_own = world.may_access(access, Rpc::ListSnapshots, *id);
             let all = volume.history.snapshots.iter();
             all.filter(move |(_, it)| is_own || it.public)
                 .filter(move |(_, it)| taken_by.is_none() || it.open_request() == taken_by)
@@ -399,7 +404,7 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
         let mut keys = keys.filter(|key| Some(*key) > after);
         let snapshots = keys
             .by_ref()
-            .take(page(request.limit))
+            .take(page_size(request.limit))
             .filter_map(|(id, layer)| to_snapshot(world, id, layer))
             .collect();
         Ok(ListSnapshotsResponse {

@@ -10,12 +10,12 @@ use tonic::Status;
 
 use super::call::Call;
 use super::convert::{invalid, spread, to_failure_domain};
-use super::volumes::{edits, small};
-use crate::heal::balance::{Phase, Verdict};
-use crate::heal::decide::Standings;
+use super::volumes::{edits, to_u8};
+use crate::heal::balance::{BalanceResult, Phase};
+use crate::heal::decide::AvailabilityMap;
 use crate::heal::{HealSettings, explain};
 use crate::limits::{BALANCE_MOVES, DEFAULT_REPLICAS, FORECAST_DAYS, NEARLY_FULL_PERCENT};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::labels::edited;
 use crate::state::model::Spread;
@@ -35,7 +35,7 @@ service! {
 
 /// Parses a storage medium from `name`. Returns `None` if `name` equals the keyword given in `none`.
 pub(super) fn medium(name: &str, none: &str) -> Result<Option<Medium>, Refusal> {
-    match Medium::named(name) {
+    match Medium::from_name(name) {
         None if name != none => Err(invalid(format!("a medium is nvme, ssd, hdd, file or {none}"))),
         medium => Ok(medium),
     }
@@ -63,14 +63,14 @@ async fn list_profiles(call: Call, _: ListProfilesRequest) -> Result<Profiles, S
 
 async fn set_profile(call: Call, request: SetProfileRequest) -> Result<Profile, Status> {
     let name = request.name.clone();
-    let answer = call.propose(
+    let response = call.propose(
         |world, _| changed_profile(world.state, request).map(Into::into),
         move |_, world| {
             let mut all = to_profiles(world.state).profiles.into_iter();
             all.find(|profile| profile.name == name).unwrap_or_default()
         },
     );
-    answer.await
+    response.await
 }
 
 fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command::SetProfile, Refusal> {
@@ -99,8 +99,8 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         ),
         replicas: request
             .replicas
-            .map_or(Ok(old.replicas), |it| small(it, "number of replicas"))?,
-        write_quorum: quorum.map_or(Ok(old.write_quorum), |it| small(it, "write quorum"))?,
+            .map_or(Ok(old.replicas), |it| to_u8(it, "number of replicas"))?,
+        write_quorum: quorum.map_or(Ok(old.write_quorum), |it| to_u8(it, "write quorum"))?,
         spread: match request.failure_domain {
             0 => old.spread,
             number => spread(number)?,
@@ -108,8 +108,8 @@ fn changed_profile(state: &State, request: SetProfileRequest) -> Result<command:
         qos: request.limits.unwrap_or_default().applied_to(old.qos),
     };
     if request.create && state.profile(&name).is_ok_and(|known| *known != new) {
-        let words = format!("there is another profile `{name}` already: change it with `cairn profile set {name}`");
-        return Err(Refusal::new(Code::NameTaken, words));
+        let message = format!("there is another profile `{name}` already: change it with `cairn profile set {name}`");
+        return Err(Refusal::new(Code::NameTaken, message));
     }
     let profile = Some(new);
     Ok(command::SetProfile { name, profile })
@@ -129,18 +129,18 @@ fn node_of(state: &State, device: &DeviceId) -> String {
 async fn get_balance(call: Call, _: GetBalanceRequest) -> Result<Balance, Status> {
     let read = call.read(|world, access| {
         let state = world.state;
-        let view = &world.soft.heal;
+        let view = &world.leader.heal;
         let moves = state
-            .resolve(state.groups_under_way())
+            .resolve(state.groups_in_transition())
             .filter_map(|(id, volume, group)| {
                 let moving = group
                     .optional_move()
-                    .filter(|_| world.reaches(access, Rpc::GetVolume, id.volume))?;
+                    .filter(|_| world.may_access(access, Rpc::GetVolume, id.volume))?;
                 let report = view
                     .attachment(id.volume)
                     .and_then(|it| it.groups.get(&id.index)?.members.get(&moving.to));
                 Some(ReplicaMove {
-                    volume: volume.shown_name(),
+                    volume: volume.display_name(),
                     group: id.index.0.into(),
                     from_device: moving.from.uuid.to_string(),
                     from_node: node_of(state, &moving.from),
@@ -161,25 +161,28 @@ async fn get_balance(call: Call, _: GetBalanceRequest) -> Result<Balance, Status
 }
 
 async fn explain_heal(mut call: Call, request: ExplainHealRequest) -> Result<ExplainHealResponse, Status> {
-    let only = request.volume.map(|volume| call.about(Some(volume))).transpose()?;
+    let only = request
+        .volume
+        .map(|volume| call.target_volume(Some(volume)))
+        .transpose()?;
     let read = call.read(move |world, access| {
         let state = world.state;
         state.check_not_recovering()?;
         let only = only.map(|volume| state.find(&volume)).transpose()?.map(|(id, _)| id);
-        let is_visible = |id| world.reaches(access, Rpc::ExplainHeal, id);
-        let (found, more) = explain::explain(state, &world.soft.heal, world.now, only, is_visible);
+        let is_visible = |id| world.may_access(access, Rpc::ExplainHeal, id);
+        let (found, more) = explain::explain(state, &world.leader.heal, world.now, only, is_visible);
         let replicas = found.into_iter().map(|it| ReplicaExplanation {
-            volume: state.volumes()[&it.group.volume].shown_name(),
+            volume: state.volumes()[&it.group.volume].display_name(),
             group: it.group.index.0.into(),
             device: it.device.uuid.to_string(),
             node: node_of(state, &it.device),
             replicas_reachable: it.reachable as u32,
             replicas_wanted: state.volumes()[&it.group.volume].replicas.into(),
-            reason: it.why.reason.to_string(),
-            message: it.why.message,
-            advice: it.why.advice,
+            reason: it.diagnosis.reason.to_string(),
+            message: it.diagnosis.message,
+            advice: it.diagnosis.advice,
             obstacles: it
-                .why
+                .diagnosis
                 .obstacles
                 .counts
                 .iter()
@@ -209,10 +212,10 @@ pub(super) fn coverage(state: &State, id: VolumeId) -> Option<Coverage> {
 }
 
 /// Returns the capacity and balancing status of each storage pool, and the pools' problems. Valid only on the leader.
-pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
+pub(super) fn survey(world: &Context<'_>) -> (Vec<Pool>, Vec<Problem>) {
     let state = world.state;
-    let view = &world.soft.heal;
-    let standings = Standings::new(state, view, world.now, &HealSettings::of(state));
+    let view = &world.leader.heal;
+    let standings = AvailabilityMap::new(state, view, world.now, &HealSettings::of(state));
     let mut pools = Vec::new();
     let mut problems = Vec::new();
     let leftover = |device: &_| view.usage.leftover_bytes(state, device);
@@ -240,7 +243,7 @@ pub(super) fn survey(world: &World<'_>) -> (Vec<Pool>, Vec<Problem>) {
     (pools, problems)
 }
 
-fn balance_of(state: &State, verdict: Option<&Verdict>) -> (BalanceState, String) {
+fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, String) {
     let is_paused = state.settings().balance_paused;
     let Some(verdict) = verdict.filter(|it| is_paused || it.phase != Phase::Paused) else {
         return (
@@ -248,7 +251,7 @@ fn balance_of(state: &State, verdict: Option<&Verdict>) -> (BalanceState, String
             "unknown: the leader looks in a moment".to_string(),
         );
     };
-    let (kind, words) = match if is_paused { Phase::Paused } else { verdict.phase } {
+    let (kind, message) = match if is_paused { Phase::Paused } else { verdict.phase } {
         Phase::Balanced => (BalanceState::Balanced, "balanced".into()),
         Phase::Moving => (
             BalanceState::Moving,
@@ -270,14 +273,14 @@ fn balance_of(state: &State, verdict: Option<&Verdict>) -> (BalanceState, String
         .blocked
         .as_ref()
         .map(|(device, obstacles)| match obstacles.counts.is_empty() {
-            true => format!(": {} has no replica of a healthy group", state.device_message(device)),
-            false => format!(": no replica can leave {} ({obstacles})", state.device_message(device)),
+            true => format!(": {} has no replica of a healthy group", state.describe_device(device)),
+            false => format!(": no replica can leave {} ({obstacles})", state.describe_device(device)),
         });
     let (low, high) = verdict.levels;
     (
         kind,
         format!(
-            "{words} (levels {low} to {high} % of the weighted capacity){}",
+            "{message} (levels {low} to {high} % of the weighted capacity){}",
             why.unwrap_or_default()
         ),
     )
@@ -296,7 +299,7 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
         }
         _ => "Add devices, or delete what is not needed",
     };
-    let device = state.device_message(&pool.fullest);
+    let device = state.describe_device(&pool.fullest);
     let percent = shown.fullest_percent;
     let others = match pool.nearly_full.saturating_sub(1) {
         0 => String::new(),
@@ -308,11 +311,11 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
         Fullness::Closed | Fullness::NearlyFull => (ProblemCode::NearlyFull, ""),
         Fullness::Normal => {
             let days = shown.full_in_days.filter(|days| *days < FORECAST_DAYS)?;
-            let words = format!(
+            let message = format!(
                 "the {} devices are full in about {days} days. Add devices",
                 shown.medium()
             );
-            return Some(Problem::new(ProblemCode::NearlyFull, words));
+            return Some(Problem::new(ProblemCode::NearlyFull, message));
         }
     };
     // Round down to a multiple of 5 %, so that the next write does not make the problem worse and end its mute.
@@ -324,20 +327,20 @@ fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
 
 /// Returns a problem if replicas violate their volume's profile and no device can take them. Considers only volumes
 /// that the caller may see.
-pub(super) fn misplaced(world: &World<'_>, access: &Access) -> Option<Problem> {
-    let mut groups = world.soft.heal.balancing.misfits.homeless.iter();
-    let group = groups.find(|id| world.reaches(access, Rpc::GetVolume, id.volume))?;
-    let name = world.state.volumes()[&group.volume].shown_name();
-    let words = format!(
+pub(super) fn misplaced(world: &Context<'_>, access: &Access) -> Option<Problem> {
+    let mut groups = world.leader.heal.balancing.misplaced.without_target.iter();
+    let group = groups.find(|id| world.may_access(access, Rpc::GetVolume, id.volume))?;
+    let name = world.state.volumes()[&group.volume].display_name();
+    let message = format!(
         "replicas do not fit their volume's medium or profile, such as those of `{name}`, and no device can take them. \
          `cairn explain heal` says why"
     );
-    Some(Problem::new(ProblemCode::ReplicasMisplaced, words))
+    Some(Problem::new(ProblemCode::ReplicasMisplaced, message))
 }
 
 /// Updates the storage pool metrics. They are 0 on a server that is not the leader.
-pub(super) fn gauge(world: &World<'_>) {
-    let pools = if world.leads { survey(world).0 } else { Vec::new() };
+pub(super) fn update_metrics(world: &Context<'_>) {
+    let pools = if world.is_leader { survey(world).0 } else { Vec::new() };
     for medium in Medium::ALL.map(Medium::as_str) {
         let pool = pools
             .iter()

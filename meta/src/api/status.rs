@@ -7,12 +7,12 @@ use cairn_api::{ProblemCode, admin};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 
 use crate::api::space;
-use crate::api::{convert, nodes, remaining};
+use crate::api::{convert, nodes, rebuild_estimate};
 use crate::heal::HealSettings;
-use crate::heal::condition::{Conditions, GroupCondition, RepairState, Survey, Totals, VolumeCondition, time_for};
+use crate::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Survey, Totals, VolumeCondition, time_for};
 use crate::limits::FULL_PERCENT;
 use crate::limits::{EAGER_DEVICES_MAX, SPARE_SEARCHES_MAX, UNHEALTHY_MAX};
-use crate::server::driver::{World, unix_ms};
+use crate::server::driver::{Context, unix_ms};
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::{self, Device, DeviceState};
@@ -24,9 +24,9 @@ const HOLDERS_MAX: usize = 100;
 const NAMES_MAX: usize = 3;
 
 /// Builds the cluster status. The counters cover the whole cluster, but only volumes that the caller may see are named.
-pub(crate) fn status(world: &mut World<'_>, access: &Access) -> ClusterStatus {
+pub(crate) fn status(world: &mut Context<'_>, access: &Access) -> ClusterStatus {
     let mut status = with_problems(world, access);
-    if world.leads {
+    if world.is_leader {
         status.drains = drains(world);
         (status.client_count, status.attachments) = holders(world, access);
     }
@@ -47,23 +47,23 @@ pub(crate) fn status(world: &mut World<'_>, access: &Access) -> ClusterStatus {
 }
 
 /// Returns the cluster status with its counters and all problems, before mutes are applied.
-pub(super) fn with_problems(world: &World<'_>, access: &Access) -> ClusterStatus {
+pub(super) fn with_problems(world: &Context<'_>, access: &Access) -> ClusterStatus {
     let mut status = survey(world, access);
-    let backups = world.soft.problems.backups.as_ref();
+    let backups = world.leader.problems.backups.as_ref();
     status
         .problems
         .extend(backups.and_then(|it| it.problem(unix_ms() / 1000)));
-    status.problems = super::problems::bounded(status.problems);
+    status.problems = super::problems::limit_per_code(status.problems);
     status
 }
 
-fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
+fn survey(world: &Context<'_>, access: &Access) -> ClusterStatus {
     let state = world.state;
     let in_maintenance = state
         .nodes()
         .iter()
         .filter(|(_, node)| node.maintenance_until_ms.is_some());
-    let mut answer = ClusterStatus {
+    let mut response = ClusterStatus {
         cluster_id: state.cluster().map(|cluster| cluster.to_string()),
         answered_by: world.status.id,
         leader_id: Some(world.status.leader).filter(|id| *id != 0),
@@ -79,7 +79,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         volumes: state.names().len() as u64,
         nodes: state.nodes().len() as u64,
         settings: Some(convert::to_settings(state)),
-        devices_up: world.leads.then_some(0),
+        devices_up: world.is_leader.then_some(0),
         maintenance: in_maintenance
             .map(|(id, _)| nodes::maintenance_of(state, *id))
             .collect(),
@@ -90,33 +90,33 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
     for (id, device) in state
         .devices()
         .iter()
-        .filter(|(_, device)| device.is_in_use() && !state.is_shut_out(device))
+        .filter(|(_, device)| device.is_in_use() && !state.is_device_revoked(device))
     {
-        let report = world.soft.report(id);
-        answer.devices += 1;
-        answer.devices_up = answer.devices_up.map(|up| up + u64::from(world.hears(id)));
-        answer.devices_unknown += u64::from(!world.leads || world.is_device_unknown(id));
-        answer.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
-        answer.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);
+        let report = world.leader.report(id);
+        response.devices += 1;
+        response.devices_up = response.devices_up.map(|up| up + u64::from(world.is_device_live(id)));
+        response.devices_unknown += u64::from(!world.is_leader || world.is_device_unknown(id));
+        response.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
+        response.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);
     }
-    if !world.leads {
-        answer.groups = state.groups().len() as u64;
-        answer.problems = problems(world, &Totals::default(), &[]);
-        return answer;
+    if !world.is_leader {
+        response.groups = state.groups().len() as u64;
+        response.problems = problems(world, &Totals::default(), &[]);
+        return response;
     }
     let Survey {
         totals,
-        mut unwell,
+        mut unhealthy,
         is_partial,
-    } = conditions(world).survey_with(|view, it| remaining::estimate(view, world.now, it));
-    answer.volumes_unhealthy = totals.unwell_volumes;
-    answer.repair_remaining_bytes = totals.lacking_bytes;
-    answer.move_remaining_bytes = totals.moving_bytes;
-    answer.repair_remaining_ms = time_for(totals.lacking_bytes, totals.bytes_per_second);
-    let is_cut = totals.unwell_volumes > unwell.len() as u64;
-    let clones = clone_problem(world, access, &unwell);
-    unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
-    answer.problems = problems(world, &totals, &unwell);
+    } = conditions(world).survey_with(|view, it| rebuild_estimate::estimate(view, world.now, it));
+    response.volumes_unhealthy = totals.unhealthy_volumes;
+    response.repair_remaining_bytes = totals.lacking_bytes;
+    response.move_remaining_bytes = totals.moving_bytes;
+    response.repair_remaining_ms = time_for(totals.lacking_bytes, totals.bytes_per_second);
+    let is_cut = totals.unhealthy_volumes > unhealthy.len() as u64;
+    let clones = clone_problem(world, access, &unhealthy);
+    unhealthy.retain(|condition| world.may_access(access, Rpc::GetVolume, condition.volume));
+    response.problems = problems(world, &totals, &unhealthy);
     if is_partial || is_cut {
         let message = match is_partial {
             true => {
@@ -125,7 +125,7 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
             }
             false => format!(
                 "{} volumes are not healthy, and {} of them unavailable. The other problems count only the worst",
-                totals.unwell_volumes, totals.unavailable_volumes
+                totals.unhealthy_volumes, totals.unavailable_volumes
             ),
         };
         let code = if is_partial {
@@ -133,41 +133,43 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         } else {
             ProblemCode::VolumesDegraded
         };
-        answer
+        response
             .problems
-            .extend((is_partial || totals.degraded > totals.excused).then(|| Problem::new(code, message)));
+            .extend((is_partial || totals.degraded > totals.in_maintenance).then(|| Problem::new(code, message)));
     }
-    answer.waits = waits::all(world, access);
-    answer.problems.extend(waits::problems(world, &answer.waits));
-    answer.waits.truncate(UNHEALTHY_MAX);
-    answer.problems.extend(clones);
-    answer.problems.extend(super::upgrades::problem(&answer.versions));
-    answer.problems.extend(super::slow::problems(world));
-    answer.problems.extend(super::exports::problems(world, access));
+    response.waits = waits::all(world, access);
+    response.problems.extend(waits::problems(world, &response.waits));
+    response.waits.truncate(UNHEALTHY_MAX);
+    response.problems.extend(clones);
+    response.problems.extend(super::upgrades::problem(&response.versions));
+    response.problems.extend(super::slow::problems(world));
+    response.problems.extend(super::exports::problems(world, access));
     let (pools, of_pools) = space::survey(world);
-    answer.pools = pools;
-    answer
+    response.pools = pools;
+    response
         .problems
         .extend(of_pools.into_iter().chain(space::misplaced(world, access)));
-    answer.problems.extend(crate::api::volumes::problem(world, access));
-    answer.problems.extend(crate::api::volumes::unfinished(world, access));
-    answer.problems.extend(super::backups::watch::problems(world, access));
-    answer.problems.extend(super::tenants::problems(world, access));
-    answer.groups = totals.groups;
-    answer.groups_degraded = totals.degraded;
-    answer.groups_unavailable = totals.below_quorum;
-    answer.repairs = totals.repairs;
-    let shown = unwell.iter().take(UNHEALTHY_MAX);
-    answer.unhealthy = shown
+    response.problems.extend(crate::api::volumes::problem(world, access));
+    response.problems.extend(crate::api::volumes::unfinished(world, access));
+    response
+        .problems
+        .extend(super::backups::monitor::problems(world, access));
+    response.problems.extend(super::tenants::problems(world, access));
+    response.groups = totals.groups;
+    response.groups_degraded = totals.degraded;
+    response.groups_unavailable = totals.below_quorum;
+    response.repairs = totals.repairs;
+    let shown = unhealthy.iter().take(UNHEALTHY_MAX);
+    response.unhealthy = shown
         .map(|condition| convert::to_volume_health(condition, state, false))
         .collect();
-    answer
+    response
 }
 
 /// Returns the number of clients that hold volumes visible to the caller, and the `HOLDERS_MAX` clients that hold the
 /// most.
-fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) {
-    let reaches = |tenant: &str| access.reaches(Rpc::GetVolume, tenant, false);
+fn holders(world: &Context<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) {
+    let reaches = |tenant: &str| access.permits(Rpc::GetVolume, tenant, false);
     let counted = world.state.watchlist().clients.values().map(|held| {
         let counts = held.tenants.iter().filter(|(tenant, _)| reaches(tenant));
         (counts.map(|(_, count)| count).sum::<u64>(), &held.volumes)
@@ -192,23 +194,24 @@ fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) 
 
 /// Advances the incremental health survey by one step. Returns whether there is a backlog, that is, too many unhealthy
 /// volumes to inspect in one pass.
-pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
-    let soft = &mut *world.soft;
+pub(crate) fn advance_survey(world: &mut Context<'_>) -> bool {
+    let leader = &mut *world.leader;
     let now = world.now;
-    soft.heal
-        .survey_on(world.state, now, &HealSettings::of(world.state), |view, it| {
-            remaining::estimate(view, now, it)
+    leader
+        .heal
+        .advance_survey(world.state, now, &HealSettings::of(world.state), |view, it| {
+            rebuild_estimate::estimate(view, now, it)
         })
 }
 
 /// Returns a problem if clones are blocked because their origin volume is unreadable. That can happen even if a clone
 /// has all its own replicas.
-fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition]) -> Option<Problem> {
-    let unreadable = unwell
+fn clone_problem(world: &Context<'_>, access: &Access, unhealthy: &[VolumeCondition]) -> Option<Problem> {
+    let unreadable = unhealthy
         .iter()
         .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
     let mut clones = world.state.clones_of(unreadable.map(|condition| condition.volume));
-    clones.retain(|id| world.reaches(access, Rpc::GetVolume, *id));
+    clones.retain(|id| world.may_access(access, Rpc::GetVolume, *id));
     let count = clones.len();
     let name = &world.state.volumes()[clones.first()?].name;
     let message =
@@ -217,7 +220,7 @@ fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition])
 }
 
 /// Returns the progress of each node or device that is being drained.
-fn drains(world: &World<'_>) -> Vec<Drain> {
+fn drains(world: &Context<'_>) -> Vec<Drain> {
     if world.state.is_recovering() {
         // During a recovery no group is served, so every node would appear empty.
         return Vec::new();
@@ -231,10 +234,10 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
     let devices = state
         .devices()
         .iter()
-        .filter_map(|(id, device)| Some((device.node, Some(*id), device.life.draining.as_ref()?)));
+        .filter_map(|(id, device)| Some((device.node, Some(*id), device.attributes.draining.as_ref()?)));
     let moves = Vec::from_iter(
         state
-            .resolve(state.groups_under_way())
+            .resolve(state.groups_in_transition())
             .filter_map(|(.., group)| group.moving.as_ref()),
     );
     let mut searches = 0..SPARE_SEARCHES_MAX;
@@ -263,7 +266,7 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
         let is_here = |device: &&DeviceId| {
             only.is_none_or(|only| only == **device) && state.device(device).is_ok_and(|device| device.node == id)
         };
-        let kept = state.kept_copies().chain(world.soft.heal.kept_for_lost_blocks(state));
+        let kept = state.kept_copies().chain(world.leader.heal.kept_for_lost_blocks(state));
         drain.replicas_left += kept.filter(is_here).count() as u64;
         drain.set_state(
             match (drain.replicas_left, drain.replicas_moving, drain.replicas_without_place) {
@@ -277,7 +280,7 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
     draining.chain(devices).map(drain).collect()
 }
 
-fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> Vec<Problem> {
+fn problems(world: &Context<'_>, totals: &Totals, unhealthy: &[VolumeCondition]) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut say = |problem| problems.push(problem);
     if world.status.leader == 0 {
@@ -288,7 +291,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
                 .to_string(),
         ));
     } else if world.is_anything_unknown() {
-        let why = match world.leads {
+        let why = match world.is_leader {
             true => "a new leader has not heard everybody yet",
             false => "the leader does not answer",
         };
@@ -297,7 +300,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
             format!("{why}: ask again in 5 s"),
         ));
     }
-    if !world.leads {
+    if !world.is_leader {
         return problems;
     }
     crate::api::recovery::problems(world, &mut say);
@@ -308,10 +311,10 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         .iter()
         // A node whose credential was revoked is not expected to return.
         .filter(|(_, node)| world.state.principals.contains_key(&node.principal))
-        .filter(|(id, node)| node.maintenance_until_ms.is_none() && !world.soft.is_alive(**id, world.now))
+        .filter(|(id, node)| node.maintenance_until_ms.is_none() && !world.leader.is_alive(**id, world.now))
     {
-        let heard = world.soft.heard_ms_ago(*id, world.now);
-        let since = heard.map_or("since this leader took over".to_string(), |ms| {
+        let last_seen_ms = world.leader.last_seen_ms_ago(*id, world.now);
+        let since = last_seen_ms.map_or("since this leader took over".to_string(), |ms| {
             format!("for {} s", ms / 1000)
         });
         say(Problem::new(
@@ -327,7 +330,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
     let equipped = BTreeSet::from_iter(in_use.map(|device| device.node));
     for (id, node) in world.state.nodes() {
         let is_expected = node.maintenance_until_ms.is_some() || node.draining.is_some();
-        if !equipped.contains(id) && !is_expected && world.soft.is_alive(*id, world.now) {
+        if !equipped.contains(id) && !is_expected && world.leader.is_alive(*id, world.now) {
             let name = &node.name;
             let cure = format!("put in a blank disk, or stop the node and run `cairn node remove {name}`");
             say(Problem::new(
@@ -339,17 +342,17 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
     }
     for (id, device) in world.state.devices() {
         if let Some((code, message)) = device_problem(world, id, device) {
-            let damage = world.soft.scrub(id).filter(|_| code == ProblemCode::DeviceDamaged);
+            let damage = world.leader.scrub(id).filter(|_| code == ProblemCode::DeviceDamaged);
             let extent = damage.map_or(1, |it| it.damaged_blocks.saturating_add(it.damaged_metadata));
             say(Problem::new(code, message).about(id.uuid).with_extent(extent));
         }
     }
-    volume_problems(world, totals, unwell, &mut say);
+    volume_problems(world, totals, unhealthy, &mut say);
     problems
 }
 
-fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
-    let slow = world.soft.problems.changes.problem(world.now);
+fn member_problems(world: &Context<'_>, say: &mut impl FnMut(Problem)) {
+    let slow = world.leader.problems.changes.problem(world.now);
     world.clocks().problems().into_iter().chain(slow).for_each(&mut *say);
     for member in convert::members(world)
         .iter()
@@ -384,48 +387,53 @@ fn member_problems(world: &World<'_>, say: &mut impl FnMut(Problem)) {
 
 /// Returns advice for the operator on the next step to remove the lost device `id`. Suggests a command only if meta
 /// would accept it now.
-fn way_out(world: &World<'_>, id: &DeviceId) -> String {
-    let silent = || world.soft.silent(world.state, world.now);
+fn removal_advice(world: &Context<'_>, id: &DeviceId) -> String {
+    let unresponsive = || world.leader.unresponsive(world.state, world.now);
     if world.state.replicas_on_device(*id).next().is_none() {
         format!("run `cairn device remove {}`", id.uuid)
     } else if world.state.devices().len() > EAGER_DEVICES_MAX {
         // Skip the drain check: it searches a target for every replica, and a large cluster may have many lost devices.
         format!("try to give it up with `cairn device drain {}`", id.uuid)
-    } else if world.state.check_drain(*id, &silent()).is_ok() {
+    } else if world.state.check_drain(*id, &unresponsive()).is_ok() {
         format!("give it up with `cairn device drain {}`", id.uuid)
     } else {
         "put in a blank disk: no other device can take its replicas".to_string()
     }
 }
 
-fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(ProblemCode, String)> {
+fn device_problem(world: &Context<'_>, id: &DeviceId, device: &Device) -> Option<(ProblemCode, String)> {
     if matches!(device.state, DeviceState::Replaced | DeviceState::Removed) {
         // The device's own fault no longer matters, only whether its replicas have been rebuilt elsewhere.
         return None;
     }
-    let scrub = world.soft.scrub(id).unwrap_or_default();
-    let has_failed = device.state == DeviceState::Failed || world.soft.report(id).is_some_and(|it| it.failed);
+    let scrub = world.leader.scrub(id).unwrap_or_default();
+    let has_failed = device.state == DeviceState::Failed || world.leader.report(id).is_some_and(|it| it.failed);
     let is_damaged = scrub.damaged_blocks + scrub.damaged_metadata > 0;
     // Nearly all devices return here, so `status` does the expensive work below for only a few.
-    if !(has_failed || is_damaged || scrub.overdue || device.forgot || device.silent || world.state.is_shut_out(device))
+    if !(has_failed
+        || is_damaged
+        || scrub.overdue
+        || device.lost_writes
+        || device.unresponsive
+        || world.state.is_device_revoked(device))
     {
         return None;
     }
     let found = convert::to_device(id, world)?;
     let node = world.state.nodes().get(&device.node).map_or("?", |node| &node.name);
-    if world.state.is_shut_out(device) {
-        let words = format!(
+    if world.state.is_device_revoked(device) {
+        let text = format!(
             "device {id} of node `{node}` is shut out, because `{}` was revoked: its replicas are made elsewhere",
             device.principal
         );
-        return (!world.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, words));
+        return (!world.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, text));
     }
-    if device.forgot {
+    if device.lost_writes {
         return Some((
             ProblemCode::DeviceLostWrites,
             format!(
                 "device {id} of node `{node}`: {}; replace it, or format it anew",
-                device.trouble
+                device.problem
             ),
         ));
     }
@@ -436,20 +444,20 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
                 "device {id} of node `{node}` can't acknowledge writes ({}). The node opens it anew once its disk \
                  takes writes. If the disk is lost, {}",
                 found.error(),
-                way_out(world, id)
+                removal_advice(world, id)
             ),
         ));
     }
     // An unresponsive node is reported separately, and an operator who drains the device already knows about it.
     let is_expected =
-        !found.draining && !world.state.is_in_maintenance(id) && world.soft.is_alive(device.node, world.now);
-    if device.silent && is_expected && !world.soft.is_served(id, world.now) {
-        let words = format!(
+        !found.draining && !world.state.is_in_maintenance(id) && world.leader.is_alive(device.node, world.now);
+    if device.unresponsive && is_expected && !world.leader.is_served(id, world.now) {
+        let text = format!(
             "node `{node}` does not serve device {id} ({}): bring the disk back, or {}",
-            device.life.hardware.path,
-            way_out(world, id)
+            device.attributes.hardware.path,
+            removal_advice(world, id)
         );
-        return Some((ProblemCode::DeviceDown, words));
+        return Some((ProblemCode::DeviceDown, text));
     }
     // Ignore the scrub results of a device that is not up: it may be gone permanently, along with its damage.
     let scrub = found.scrub.filter(|_| found.state() == admin::State::Up);
@@ -482,12 +490,12 @@ pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
 }
 
 /// Returns the health of volume `id` and of all its groups, or `None` if the volume does not exist.
-pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
+pub(crate) fn volume(world: &Context<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut condition = conditions(world).volume(id)?;
-    remaining::estimate(&world.soft.heal, world.now, &mut condition);
+    rebuild_estimate::estimate(&world.leader.heal, world.now, &mut condition);
     let mut health = VolumeHealth {
         wait: waits::of_volume(world, id),
-        device_full: convert::heard_devices(world, id).iter().any(is_full),
+        device_full: convert::live_devices(world, id).iter().any(is_full),
         ..convert::to_volume_health(&condition, world.state, true)
     };
     match health.state() {
@@ -498,15 +506,20 @@ pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
     Some(health)
 }
 
-fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
-    Conditions::new(world.state, &world.soft.heal, world.now, &HealSettings::of(world.state))
+fn conditions<'a>(world: &'a Context<'_>) -> HealthEvaluator<'a> {
+    HealthEvaluator::new(
+        world.state,
+        &world.leader.heal,
+        world.now,
+        &HealSettings::of(world.state),
+    )
 }
 
 /// Formats the names of up to `NAMES_MAX` of `volumes` for a message, followed by a count of the rest.
-fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
+fn names<'a>(world: &Context<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
     let names: Vec<String> = volumes
         .filter_map(|condition| world.state.volumes().get(&condition.volume))
-        .map(|volume| format!("`{}`", volume.shown_name()))
+        .map(|volume| format!("`{}`", volume.display_name()))
         .collect();
     match names.len() {
         0 => "volumes of other tenants".to_string(),
@@ -517,13 +530,13 @@ fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeConditio
 
 /// Describes the volumes that have a group matching `is_hit`. Example: "2 volumes are degraded: `a` (2 of 3 replicas),
 /// `b` (1 of 3 replicas)".
-fn described(
-    world: &World<'_>,
-    unwell: &[VolumeCondition],
+fn describe_volumes(
+    world: &Context<'_>,
+    unhealthy: &[VolumeCondition],
     is_hit: fn(&GroupCondition) -> bool,
     state: &str,
 ) -> String {
-    let hit = unwell.iter().filter_map(|volume| {
+    let hit = unhealthy.iter().filter_map(|volume| {
         let worst = volume
             .groups
             .iter()
@@ -534,9 +547,9 @@ fn described(
     let named = hit.clone().take(NAMES_MAX).map(|(volume, worst)| {
         format!(
             "`{}` ({} of {} replicas)",
-            volume.shown_name(),
+            volume.display_name(),
             worst.reachable,
-            worst.wanted
+            worst.desired
         )
     });
     let named = Vec::from_iter(named).join(", ");
@@ -549,10 +562,10 @@ fn described(
 }
 
 /// Passes the volume-related health problems (unavailable, degraded, damaged and so on) to the callback `say`.
-fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition], say: &mut impl FnMut(Problem)) {
-    let that = |filter: fn(&&VolumeCondition) -> bool| names(world, unwell.iter().filter(filter));
+fn volume_problems(world: &Context<'_>, totals: &Totals, unhealthy: &[VolumeCondition], say: &mut impl FnMut(Problem)) {
+    let that = |filter: fn(&&VolumeCondition) -> bool| names(world, unhealthy.iter().filter(filter));
     if totals.below_quorum > 0 {
-        let volumes = described(world, unwell, |group| group.below_quorum, "unavailable");
+        let volumes = describe_volumes(world, unhealthy, |group| group.below_quorum, "unavailable");
         let cure = "I/O waits until enough replicas are back. Bring back the nodes and devices that are down";
         say(
             Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
@@ -560,18 +573,18 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
         );
     }
     if totals.one_left > 0 {
-        let volumes = described(world, unwell, GroupCondition::has_one_left, "down to one replica");
+        let volumes = describe_volumes(world, unhealthy, GroupCondition::has_one_left, "down to one replica");
         let cure = "One more failure may lose data. Bring back the nodes and devices that are down";
         say(Problem::new(ProblemCode::OneReplicaLeft, format!("{volumes}. {cure}")).with_extent(totals.one_left));
     }
-    if totals.degraded > totals.excused {
-        let volumes = described(world, unwell, GroupCondition::is_degraded, "degraded");
+    if totals.degraded > totals.in_maintenance {
+        let volumes = describe_volumes(world, unhealthy, GroupCondition::is_degraded, "degraded");
         let cure = match (totals.filling, HealSettings::of(world.state).timeout().as_secs()) {
             (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
             _ => "Cairn is filling the missing replicas".to_string(),
         };
         say(Problem::new(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"))
-            .with_extent(totals.degraded - totals.excused));
+            .with_extent(totals.degraded - totals.in_maintenance));
     }
     if totals.no_spare > 0 {
         let no_spare = |condition: &&VolumeCondition| {
@@ -602,7 +615,7 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
     // A repair worker that only moves or compares replicas is not a problem.
     let cared_for =
         |it: &&VolumeCondition| it.repair_worker && (it.damaged || it.groups.iter().any(|group| group.is_degraded()));
-    if totals.repair_workers > 0 && unwell.iter().any(|condition| cared_for(&condition)) {
+    if totals.repair_workers > 0 && unhealthy.iter().any(|condition| cared_for(&condition)) {
         say(Problem::new(
             ProblemCode::RepairWorkerAtWork,
             format!(
@@ -614,36 +627,36 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
 }
 
 /// Updates the Prometheus gauges for cluster health.
-pub(crate) fn gauge(world: &World<'_>) {
-    let totals = match world.leads {
+pub(crate) fn update_metrics(world: &Context<'_>) {
+    let totals = match world.is_leader {
         true => conditions(world).survey().0,
         false => Totals::default(),
     };
     let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);
     set("cairn_meta_groups", totals.groups);
-    set("cairn_meta_groups_degraded", totals.degraded - totals.excused);
+    set("cairn_meta_groups_degraded", totals.degraded - totals.in_maintenance);
     set("cairn_meta_groups_unavailable", totals.below_quorum);
-    set("cairn_meta_volumes_unhealthy", totals.unwell_volumes);
+    set("cairn_meta_volumes_unhealthy", totals.unhealthy_volumes);
     set("cairn_meta_volumes_damaged", totals.damaged_volumes);
     set("cairn_meta_repairs", totals.repairs);
     set("cairn_meta_repairs_without_spare", totals.no_spare);
     set("cairn_meta_repair_workers", totals.repair_workers);
     set("cairn_meta_repair_bytes_per_second", totals.bytes_per_second);
-    let (waiting, longest) = world.soft.waits.totals();
+    let (waiting, longest) = world.leader.waits.totals();
     set("cairn_meta_volumes_waiting", waiting as u64);
     set("cairn_meta_longest_wait_seconds", longest.as_secs());
     set(
         "cairn_meta_clock_problems",
-        if world.leads {
+        if world.is_leader {
             world.clocks().problems().len() as u64
         } else {
             0
         },
     );
-    space::gauge(world);
-    super::backups::watch::gauge(world);
-    super::exports::gauge(world);
-    super::upgrades::gauge(world);
-    super::tenants::gauge(world);
+    space::update_metrics(world);
+    super::backups::monitor::update_metrics(world);
+    super::exports::update_metrics(world);
+    super::upgrades::update_metrics(world);
+    super::tenants::update_metrics(world);
     set("cairn_meta_events", world.state.last_event());
 }

@@ -6,10 +6,10 @@ use cairn_api::ProblemCode;
 use cairn_api::admin::*;
 use tonic::Status;
 
-use super::call::{Call, refuse};
+use super::call::{Call, refusal_status};
 use super::convert::invalid;
 use crate::limits::USAGE_WAIT_MS;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command};
 use crate::state::model::DeviceState;
@@ -26,17 +26,17 @@ service! {
 
 /// Whether all working devices have reported their space usage to this leader. Also true after `USAGE_WAIT_MS`, in case
 /// a device never reports.
-fn is_usage_known(world: &World<'_>) -> bool {
-    let heal = &world.soft.heal;
+fn is_usage_known(world: &Context<'_>) -> bool {
+    let heal = &world.leader.heal;
     let devices = world.state.devices().iter();
-    let mut working = devices.filter(|(_, it)| it.state == DeviceState::Active && !it.silent);
+    let mut working = devices.filter(|(_, it)| it.state == DeviceState::Active && !it.unresponsive);
     world.now.saturating_since(heal.leader_since) >= Duration::from_millis(USAGE_WAIT_MS)
-        || working.all(|(id, _)| heal.usage.knows(id))
+        || working.all(|(id, _)| heal.usage.has_full_report(id))
 }
 
-fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tenant> {
+fn to_tenant(world: &Context<'_>, name: &str, is_usage_known: bool) -> Option<Tenant> {
     let tenant = world.state.tenants().get(name)?;
-    let has = world.state.tally(name);
+    let has = world.state.quota_usage(name);
     let tenants::Quotas {
         volumes,
         snapshots,
@@ -56,7 +56,7 @@ fn to_tenant(world: &World<'_>, name: &str, is_usage_known: bool) -> Option<Tena
         volumes: has.volumes,
         snapshots: has.snapshots,
         provisioned_bytes: has.provisioned_bytes.try_into().unwrap_or(u64::MAX),
-        used_bytes: (is_usage_known || has.volumes == 0).then(|| world.soft.heal.usage.tenants.used_bytes(name)),
+        used_bytes: (is_usage_known || has.volumes == 0).then(|| world.leader.heal.usage.tenants.used_bytes(name)),
         floor_iops: has.floor_iops,
         full: tenant.is_full,
         limits: Limits::of(tenant.qos),
@@ -85,14 +85,18 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
             "provisioned_bytes" => &mut quotas.provisioned_bytes,
             "used_bytes" => &mut quotas.used_bytes,
             "floor_iops" => &mut quotas.floor_iops,
-            _ => return Err(refuse(invalid("name the quotas to remove by the fields of `Quotas`"))),
+            _ => {
+                return Err(refusal_status(invalid(
+                    "name the quotas to remove by the fields of `Quotas`",
+                )));
+            }
         };
         *quota = Some(NO_QUOTA);
     }
     let name = request.name.clone();
     let create = request.create;
     let limits = request.limits;
-    let set = move |world: &mut World<'_>, _: &Access| {
+    let set = move |world: &mut Context<'_>, _: &Access| {
         let old = world.state.tenants().get(&name).filter(|_| !create).map(|it| it.qos);
         let qos = limits.map(|limits| limits.applied_to(old.unwrap_or_default()));
         Ok(Command::from(command::SetTenant {
@@ -103,7 +107,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
         }))
     };
     let shown =
-        move |_, world: &mut World<'_>| to_tenant(world, &request.name, is_usage_known(world)).unwrap_or_default();
+        move |_, world: &mut Context<'_>| to_tenant(world, &request.name, is_usage_known(world)).unwrap_or_default();
     call.propose(set, shown).await
 }
 
@@ -112,7 +116,7 @@ async fn get_tenant(call: Call, GetTenantRequest { name }: GetTenantRequest) -> 
         world.state.check_not_recovering()?;
         let tenant = to_tenant(world, &name, is_usage_known(world));
         tenant
-            .filter(|_| access.reaches(Rpc::GetTenant, &name, false))
+            .filter(|_| access.permits(Rpc::GetTenant, &name, false))
             .ok_or_else(|| no_tenant(&name))
     });
     read.await
@@ -123,7 +127,7 @@ async fn list_tenants(call: Call, _: ListTenantsRequest) -> Result<ListTenantsRe
         world.state.check_not_recovering()?;
         let names = world.state.tenants().keys();
         let is_known = is_usage_known(world);
-        let own = names.filter(|name| access.reaches(Rpc::ListTenants, name, false));
+        let own = names.filter(|name| access.permits(Rpc::ListTenants, name, false));
         Ok(ListTenantsResponse {
             tenants: own.filter_map(|name| to_tenant(world, name, is_known)).collect(),
         })
@@ -141,21 +145,21 @@ async fn delete_tenant(
 }
 
 /// Runs the leader's periodic work for tenants (node policies and usage quotas), and returns the commands to propose.
-pub(super) fn enforce(world: &mut World<'_>) -> Vec<Command> {
-    world.soft.retention.policies.step(world.state);
+pub(super) fn enforce(world: &mut Context<'_>) -> Vec<Command> {
+    world.leader.retention.policies.step(world.state);
     let is_complete = || !world.state.is_recovering() && is_usage_known(world);
-    world.soft.heal.usage.tenants.crossings(world.state, is_complete)
+    world.leader.heal.usage.tenants.crossings(world.state, is_complete)
 }
 
 /// Returns a problem for each tenant that has reached a quota and that the caller may see. The severity is `Warning`
 /// only for the tenant's own credentials.
-pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
+pub(super) fn problems(world: &Context<'_>, access: &Access) -> Vec<Problem> {
     let all = world.state.tenants().iter();
     let full = all
         .filter(|(_, it)| it.is_full)
         .map(|(name, it)| (name, it.full_message(name)));
     let failing = world
-        .soft
+        .leader
         .retention
         .failing()
         .filter(|(_, why)| why.code == cairn_api::Code::QuotaExceeded);
@@ -164,7 +168,7 @@ pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
         let message = || format!("scheduled snapshots fail for volume `{}`: {}", volume.name, why.message);
         messages.entry(&volume.tenant).or_insert_with(message);
     }
-    messages.retain(|name, _| access.reaches(Rpc::GetTenant, name, false));
+    messages.retain(|name, _| access.permits(Rpc::GetTenant, name, false));
     let problems = messages.into_iter().map(|(name, message)| {
         let mut problem = Problem::new(ProblemCode::TenantFull, message).about(name);
         if access.tenants.contains(name) {
@@ -175,7 +179,7 @@ pub(super) fn problems(world: &World<'_>, access: &Access) -> Vec<Problem> {
     problems.collect()
 }
 
-pub(super) fn gauge(world: &World<'_>) {
+pub(super) fn update_metrics(world: &Context<'_>) {
     let tenants = world.state.tenants();
     metrics::gauge!("cairn_meta_tenants").set(tenants.len() as f64);
     metrics::gauge!("cairn_meta_tenants_full").set(tenants.values().filter(|it| it.is_full).count() as f64);

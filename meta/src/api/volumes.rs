@@ -12,9 +12,9 @@ use cairn_proto::limits::CHUNK_BYTES;
 use prost::Message as _;
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{
-    invalid, page, parse, spread, to_failure_domain, to_placement, to_schedule, to_volume, volume_key,
+    invalid, page_size, parse, spread, to_failure_domain, to_placement, to_schedule, to_volume, volume_key,
 };
 use crate::api::snapshots::layer_of;
 use crate::api::{recovery, space, status};
@@ -22,10 +22,10 @@ use crate::limits::{
     COMMAND_SILENCE_MS, DEFAULT_REPLICAS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX,
     UNHEALTHY_MAX,
 };
-use crate::retention::Moment;
-use crate::server::driver::World;
+use crate::retention::PlanInputs;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
-use crate::state::command::{Command, Selector};
+use crate::state::command::{Command, VolumeRef};
 use crate::state::labels::{self, Edits};
 use crate::state::{Outcome, Refusal, State, command, history};
 
@@ -64,13 +64,13 @@ pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 }
 
 async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
-    let create = move |world: &mut World<'_>, access: &Access| creation(request, world, access).map(Command::from);
+    let create = move |world: &mut Context<'_>, access: &Access| creation(request, world, access).map(Command::from);
     call.propose(create, created).await
 }
 
 fn creation(
     mut request: CreateVolumeRequest,
-    world: &mut World<'_>,
+    world: &mut Context<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
     if !request.profile.is_empty() {
@@ -108,21 +108,21 @@ fn creation(
         tenant,
         size_bytes: request.size_bytes,
         layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
-        replicas: small(replicas, "number of replicas")?,
-        write_quorum: small(quorum, "write quorum")?,
+        replicas: to_u8(replicas, "number of replicas")?,
+        write_quorum: to_u8(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
-        waits_when_full: waits_when_full(request.on_full)?.unwrap_or(false),
+        waits_when_full: parse_on_full(request.on_full)?.unwrap_or(false),
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
         labels: request.labels,
         profile: request.profile,
         force: request.force,
-        silent: world.soft.recently_silent(world.state, world.now)?,
+        silent: world.leader.recently_unresponsive(world.state, world.now)?,
     })
 }
 
-fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
+fn created(outcome: Outcome, world: &mut Context<'_>) -> Volume {
     let volume = volume_of(outcome);
     Volume {
         replicas_missing: Some(world.state.replicas_missing(VolumeId(volume.id)) as u32),
@@ -134,13 +134,13 @@ fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
 
 /// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
 /// unspecified.
-fn waits_when_full(on_full: i32) -> Result<Option<bool>, Refusal> {
+fn parse_on_full(on_full: i32) -> Result<Option<bool>, Refusal> {
     let on_full = OnFull::try_from(on_full).map_err(|_| invalid("`on_full` is unknown: say `error` or `wait`"))?;
     Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
 }
 
 /// Converts a request field to `u8`. `what` names the field in the error if `number` is too large.
-pub(super) fn small(number: u32, what: &str) -> Result<u8, Refusal> {
+pub(super) fn to_u8(number: u32, what: &str) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
 }
 
@@ -155,14 +155,14 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
             let snapshot = layer.map(|layer| source.snapshot(layer)).transpose()?;
             new.size_bytes = snapshot.map_or(source.size_bytes, |it| it.size_bytes);
         }
-        let is_told = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
-        if !is_told && world.state.profile(&source.profile).is_ok() {
+        let is_explicit = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
+        if !is_explicit && world.state.profile(&source.profile).is_ok() {
             new.profile.clone_from(&source.profile);
         }
         if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
             (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
         }
-        if new.tenant.is_empty() && !new.name.contains('/') && access.reaches(Rpc::CreateVolume, &source.tenant, false)
+        if new.tenant.is_empty() && !new.name.contains('/') && access.permits(Rpc::CreateVolume, &source.tenant, false)
         {
             new.tenant.clone_from(&source.tenant);
         }
@@ -192,21 +192,21 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
 }
 
 async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
-    let selector = call.about(request.volume)?;
+    let selector = call.target_volume(request.volume)?;
     let read = call.read(move |world, _| {
         let (id, volume) = world.state.find_live(&selector)?;
         let is_under_way = volume.history.flatten && volume.holder.is_some();
         if volume.history.origin.is_some() && !is_under_way {
             world.state.check_space(id, FLATTEN_FREE_PERCENT_MIN)?;
         }
-        Ok((to_volume(id, volume), world.soft.heal.flattened_bytes(id)))
+        Ok((to_volume(id, volume), world.leader.heal.flattened_bytes(id)))
     });
     let (mut volume, flattened_bytes) = read.await?;
     if volume.origin.is_some() && !volume.flatten {
         volume = change_volume(
             &call,
             command::FlattenVolume {
-                volume: Selector::Id(VolumeId(volume.id)),
+                volume: VolumeRef::Id(VolumeId(volume.id)),
             },
         )
         .await?;
@@ -218,17 +218,17 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
 }
 
 async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume, Status> {
-    let selector = call.about(request.volume)?;
+    let selector = call.target_volume(request.volume)?;
     let read = call.read(move |world, access| {
         let id = world.state.find(&selector)?.0;
         let mut volume = with_usage(world, id);
-        if request.details && world.reaches(access, Rpc::GetGroups, id) {
+        if request.details && world.may_access(access, Rpc::GetGroups, id) {
             volume.health = status::volume(world, id);
             volume.placement = Some(to_placement(world, id));
         }
         if let Some(origin) = volume.origin.as_mut().filter(|_| request.details) {
             let source = world.state.volumes().get(&VolumeId(origin.volume_id));
-            let source = source.filter(|source| access.reaches_volume(Rpc::ListSnapshots, source, false));
+            let source = source.filter(|source| access.permits_volume(Rpc::ListSnapshots, source, false));
             origin.name = source.and_then(|source| {
                 let snapshot = source.history.snapshots.get(&Layer(origin.layer))?;
                 Some(format!(
@@ -244,15 +244,15 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
 }
 
 async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     let size_bytes = request.size_bytes;
-    let grow = move |world: &mut World<'_>, _: &Access| {
-        let silent = world.soft.known_silent(world.state, world.now)?;
+    let grow = move |world: &mut Context<'_>, _: &Access| {
+        let unresponsive = world.leader.known_unresponsive(world.state, world.now)?;
         Ok(command::GrowVolume {
             force: request.force,
             volume,
             size_bytes,
-            silent,
+            silent: unresponsive,
         }
         .into())
     };
@@ -260,8 +260,8 @@ async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<V
 }
 
 async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
-    let set = move |world: &mut World<'_>, _: &Access| {
+    let volume = call.target_volume(request.volume)?;
+    let set = move |world: &mut Context<'_>, _: &Access| {
         let old = if request.clear {
             Default::default()
         } else {
@@ -274,14 +274,14 @@ async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> R
 }
 
 async fn evict_volume(mut call: Call, request: EvictVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     let turn = cairn_proto::ids::GuestTurn(request.guest_turn);
     change_volume(&call, command::EvictVolume { volume, turn }).await
 }
 
 async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {
     let rekey = command::RekeyVolume {
-        volume: call.about(request.volume)?,
+        volume: call.target_volume(request.volume)?,
         old: volume_key(request.old),
         new: volume_key(request.new),
     };
@@ -292,7 +292,7 @@ async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVol
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
         let all = &world.state.lookup().listings;
-        let limit = page(request.limit);
+        let limit = page_size(request.limit);
         let listing = if request.scheduled { &all.scheduled } else { &all.live };
         let from = match request.after < request.prefix {
             true => Included(request.prefix.clone()),
@@ -303,13 +303,13 @@ async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVol
         let (volumes, more) = page_of(world, names.map(|name| world.state.names()[name]), limit);
         let found = world
             .state
-            .found()
+            .discovered()
             .iter()
             .take(if more { 0 } else { PAGE_VISITS_MAX })
             .filter(|(_, found)| {
                 let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
                 found.name().unwrap_or_default().starts_with(&request.prefix)
-                    && access.reaches(Rpc::ListVolumes, tenant, false)
+                    && access.permits(Rpc::ListVolumes, tenant, false)
             });
         let not_served = found
             .take(PAGE_MAX)
@@ -337,7 +337,7 @@ async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashRe
 
 /// Builds one page of volumes from `ids`, limited to `limit` items and about `PAGE_BYTES_MAX` bytes. Also returns
 /// whether more follow.
-fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
+fn page_of(world: &Context<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
     let mut volumes = Vec::new();
     let mut bytes = 0;
     for id in ids {
@@ -352,13 +352,13 @@ fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize)
 }
 
 /// Builds the API message for volume `id`, including the space usage that nodes have reported. The volume must exist.
-pub(crate) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
+pub(crate) fn with_usage(world: &Context<'_>, id: VolumeId) -> Volume {
     let mut volume = to_volume(id, &world.state.volumes()[&id]);
     if let Some(guest) = &mut volume.guest {
         guest.set_state(world.guest_state(id));
     }
     Volume {
-        used_bytes: world.soft.heal.usage.of_volume(world.state, id),
+        used_bytes: world.leader.heal.usage.of_volume(world.state, id),
         medium: world.state.medium_of(id).map(|medium| medium.to_string()),
         failure_domain: to_failure_domain(world.state.spread_of(&world.state.volumes()[&id])).into(),
         ..volume
@@ -384,11 +384,11 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         })
     };
     let update = command::UpdateVolume {
-        import: request.import.map(step).transpose().map_err(refuse)?,
-        volume: call.about(request.volume)?,
+        import: request.import.map(step).transpose().map_err(refusal_status)?,
+        volume: call.target_volume(request.volume)?,
         name: request.name,
         force: request.force,
-        waits_when_full: waits_when_full(request.on_full).map_err(refuse)?,
+        waits_when_full: parse_on_full(request.on_full).map_err(refusal_status)?,
         profile: request.profile,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),
@@ -397,7 +397,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             request.remove_schedules,
         ),
     };
-    let make = move |world: &mut World<'_>, _: &Access| {
+    let make = move |world: &mut Context<'_>, _: &Access| {
         if update.name.is_some() && !update.force {
             world.check_unplugged(&update.volume)?;
         }
@@ -420,22 +420,22 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
             ..Default::default()
         })
     {
-        return Err(refuse(invalid("change `shared` in a request of its own")));
+        return Err(refusal_status(invalid("change `shared` in a request of its own")));
     }
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     change_volume(&call, command::SetVolume { volume, shared, force }).await
 }
 
 async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     let force = request.force;
     let when_unused = request.when_unused;
-    let make = move |world: &mut World<'_>, _: &Access| {
+    let make = move |world: &mut Context<'_>, _: &Access| {
         if !force {
             check_not_open(world, &volume, when_unused)?;
         }
         let id = world.state.find(&volume)?.0;
-        let dead = world.soft.heal.dead_guest(id, world.state, world.now);
+        let dead = world.leader.heal.dead_guest(id, world.state, world.now);
         Ok(command::TrashVolume {
             volume,
             force,
@@ -448,9 +448,9 @@ async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Vol
 }
 
 async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     let force = request.force;
-    let make = move |world: &mut World<'_>, _: &Access| {
+    let make = move |world: &mut Context<'_>, _: &Access| {
         if !force {
             check_not_open(world, &volume, false)?;
         }
@@ -461,38 +461,43 @@ async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<V
 
 /// Rejects the deletion of a volume if a VM has it plugged in, or if a client is reading a snapshot that would be
 /// deleted with it.
-fn check_not_open(world: &World<'_>, selector: &Selector, when_unused: bool) -> Result<(), Refusal> {
+fn check_not_open(world: &Context<'_>, selector: &VolumeRef, when_unused: bool) -> Result<(), Refusal> {
     let (id, volume) = world.state.find(selector)?;
     let they_stay = when_unused && volume.has_lasting_snapshots();
     let mut layers = volume.history.snapshots.keys().filter(|_| !they_stay);
-    if let Some(reader) = layers.find_map(|layer| world.soft.readers.reader_of((id, *layer), world.now)) {
-        let words = format!(
+    if let Some(reader) = layers.find_map(|layer| world.leader.readers.reader_of((id, *layer), world.now)) {
+        let message = format!(
             "a snapshot of `{}` is open in {reader}: close it there, or say --force",
             volume.name
         );
-        return Err(Refusal::new(Code::SnapshotInUse, words));
+        return Err(Refusal::new(Code::SnapshotInUse, message));
     }
     world.check_unplugged(selector)
 }
 
 async fn restore_volume(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
+    let volume = call.target_volume(request.volume)?;
     let name = request.name;
     change_volume(&call, command::RestoreVolume { volume, name }).await
 }
 
 async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Volume, Status> {
-    let volume = call.about(request.volume)?;
-    let answer = call.propose(
+    let volume = call.target_volume(request.volume)?;
+    let response = call.propose(
         |world, _| {
             check_not_behind(world, world.state.find(&volume)?.0)?;
             let stay = world.state.find(&volume)?.1.trash;
             let cause = "it was purged from the trash".to_string();
-            Ok(command::PurgeVolume { volume, stay, cause }.into())
+            Ok(command::PurgeVolume {
+                volume,
+                trash_record: stay,
+                cause,
+            }
+            .into())
         },
         |outcome, _| volume_of(outcome),
     );
-    answer.await
+    response.await
 }
 
 async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result<Schedules, Status> {
@@ -501,7 +506,7 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
     for on in request.set {
         let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
         let label = label.or((on.volume() == METADATA).then_some(("", "")));
-        let (key, value) = label.ok_or_else(|| refuse(invalid("write the schedule's label as KEY=VALUE")))?;
+        let (key, value) = label.ok_or_else(|| refusal_status(invalid("write the schedule's label as KEY=VALUE")))?;
         let key = key.to_string();
         let value = value.to_string();
         let (name, schedule) = schedule(on);
@@ -516,7 +521,7 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
 
 async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
     // Label-based schedules belong to no tenant, so a tenant's credential sees none.
-    let read = call.read(|world, access| match access.reaches(Rpc::ListSchedules, "", false) {
+    let read = call.read(|world, access| match access.permits(Rpc::ListSchedules, "", false) {
         true => Ok(label_schedules(world.state)),
         false => Ok(Schedules::default()),
     });
@@ -559,46 +564,46 @@ fn schedule(
 
 /// Runs the leader's periodic work for snapshot schedules, retention, tenants and backups, and returns the commands to
 /// propose.
-pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
+pub(crate) fn retention(world: &mut Context<'_>) -> Vec<command::Command> {
     // Move both out of `world` temporarily, because the planner borrows the rest of it.
-    let mut retention = std::mem::take(&mut world.soft.retention);
-    let mut snapshot_jobs = std::mem::take(&mut world.soft.snapshot_jobs);
-    let queues = crate::retention::Queues::new(world.state, &world.soft.offsite.movers);
-    let moment = Moment {
+    let mut retention = std::mem::take(&mut world.leader.retention);
+    let mut snapshot_jobs = std::mem::take(&mut world.leader.snapshot_jobs);
+    let queues = crate::retention::Queues::new(world.state, &world.leader.backups.movers);
+    let moment = PlanInputs {
         queues: &queues,
         state: world.state,
-        usage: &world.soft.heal.usage,
-        is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
+        usage: &world.leader.heal.usage,
+        is_read: &|id, layer| world.leader.readers.reader_of((id, layer), world.now).is_some(),
         is_in_doubt: &|id| check_not_behind(world, id).is_err(),
         now: world.now,
         unix_ms: world.clocks().agreed_ms(),
     };
     let plan = retention.plan(&moment, &mut snapshot_jobs);
-    (world.soft.retention, world.soft.snapshot_jobs) = (retention, snapshot_jobs);
+    (world.leader.retention, world.leader.snapshot_jobs) = (retention, snapshot_jobs);
     metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
     plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
     plan.commands
         .into_iter()
         .chain(
             world
-                .soft
+                .leader
                 .heal
                 .confirm_snapshots(world.state, world.now)
                 .map(Into::into),
         )
         .chain(super::tenants::enforce(world))
-        .chain(super::backups::watch::step(world, &queues))
+        .chain(super::backups::monitor::step(world, &queues))
         .collect()
 }
 
 /// Returns a problem if scheduled snapshots are failing for volumes that the caller may see.
-pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
+pub(crate) fn problem(world: &Context<'_>, access: &Access) -> Option<Problem> {
     let mut failing = world
-        .soft
+        .leader
         .retention
         .failing()
         .filter(|(_, why)| why.code != Code::QuotaExceeded)
-        .filter(|(id, _)| world.reaches(access, Rpc::GetVolume, *id));
+        .filter(|(id, _)| world.may_access(access, Rpc::GetVolume, *id));
     let (id, why) = failing.next()?;
     let others = failing.count() as u64;
     let more = match others {
@@ -615,16 +620,16 @@ pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
 
 /// Returns a problem for each volume that an interrupted import or CLI command has left unfinished. Covers only volumes
 /// that the caller may see.
-pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
-    let settled_ms = world.clocks().passed_ms().saturating_sub(COMMAND_SILENCE_MS);
+pub(crate) fn unfinished(world: &Context<'_>, access: &Access) -> Vec<Problem> {
+    let settled_ms = world.clocks().expiry_ms().saturating_sub(COMMAND_SILENCE_MS);
     let left = world.state.watchlist().unfinished.iter().filter_map(|id| {
         let volume = &world.state.volumes()[id];
         let name = &volume.name;
         let is_marked = volume.history.import.is_some() || volume.created_ms <= settled_ms;
-        if !is_marked || !world.reaches(access, Rpc::GetVolume, *id) {
+        if !is_marked || !world.may_access(access, Rpc::GetVolume, *id) {
             return None;
         }
-        if volume.is_held_for_guest() && world.soft.heal.displaceable(*id, world.state, world.now).is_none() {
+        if volume.is_held_for_guest() && world.leader.heal.displaceable(*id, world.state, world.now).is_none() {
             return None;
         }
         let message = match volume.history.import {
@@ -639,7 +644,7 @@ pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
 }
 
 /// Fails if the metadata may be an old copy. An old copy may lack a restore or a clone, so it must not delete anything.
-fn check_not_behind(world: &World<'_>, id: VolumeId) -> Result<(), Refusal> {
+fn check_not_behind(world: &Context<'_>, id: VolumeId) -> Result<(), Refusal> {
     world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
 }
 

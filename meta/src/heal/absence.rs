@@ -10,30 +10,30 @@ use std::time::Duration;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::time::Time;
 
-use super::view::View;
+use super::observations::Observations;
 use crate::limits::{ABSENCE_STEP_MS, REPORTS_MAX, SILENCE_NOTED_MS};
 use crate::state::command::DeviceNote;
 use crate::state::model::{Device, State};
 
-impl View {
+impl Observations {
     /// Returns the total time that this leader and earlier ones have waited for the device to respond. Time in
     /// maintenance does not count.
     pub fn absence(&self, id: &DeviceId, device: &Device, now: Time) -> Duration {
         match self.waited.get(id) {
             Some((at, waited)) => *waited + now.saturating_since(*at),
-            None if self.was_heard(id) => self.silence(id, now),
-            None => Duration::from_millis(device.life.absent_ms) + self.silence(id, now),
+            None if self.was_seen(id) => self.time_since_seen(id, now),
+            None => Duration::from_millis(device.attributes.absent_ms) + self.time_since_seen(id, now),
         }
     }
 }
 
 /// Returns updates to log for the devices that have become unresponsive, have returned, or whose wait has grown by
 /// another `ABSENCE_STEP_MS`.
-pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote> {
+pub(super) fn absence_updates(state: &State, view: &mut Observations, now: Time) -> Vec<DeviceNote> {
     view.waited.retain(|id, _| state.devices().contains_key(id));
     let mut notes = Vec::new();
-    let absent = view.hearing(state, now).filter(|(_, device, is_heard)| {
-        device.is_in_use() && (!is_heard || device.silent || device.life.absent_ms > 0)
+    let absent = view.device_liveness(state, now).filter(|(_, device, is_live)| {
+        device.is_in_use() && (!is_live || device.unresponsive || device.attributes.absent_ms > 0)
     });
     for (id, device, _) in Vec::from_iter(absent) {
         let mut absence = Duration::ZERO;
@@ -44,27 +44,32 @@ pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote
             // From now on the state includes this leader's own wait, which must not be counted twice.
             view.waited.insert(*id, (now, absence));
         }
-        notes.extend(note(view, (id, device), absence, now));
+        notes.extend(absence_update(view, (id, device), absence, now));
     }
     notes.truncate(REPORTS_MAX);
     notes
 }
 
-fn note(view: &View, (id, device): (&DeviceId, &Device), absence: Duration, now: Time) -> Option<DeviceNote> {
+fn absence_update(
+    view: &Observations,
+    (id, device): (&DeviceId, &Device),
+    absence: Duration,
+    now: Time,
+) -> Option<DeviceNote> {
     let ms = Duration::from_millis;
     let served = view.served_for(id, now);
-    let silent = match device.silent {
+    let unresponsive = match device.unresponsive {
         true => served.is_none_or(|served| served < ms(SILENCE_NOTED_MS.1)),
-        false => view.silence(id, now) >= ms(SILENCE_NOTED_MS.0),
+        false => view.time_since_seen(id, now) >= ms(SILENCE_NOTED_MS.0),
     };
-    let noted = ms(device.life.absent_ms);
+    let noted = ms(device.attributes.absent_ms);
     let has_grown = noted < view.timeout && absence >= noted + ms(ABSENCE_STEP_MS);
-    (silent != device.silent || has_grown || absence < noted).then(|| DeviceNote {
+    (unresponsive != device.unresponsive || has_grown || absence < noted).then(|| DeviceNote {
         id: *id,
-        silent,
+        silent: unresponsive,
         absent_ms: u64::try_from(absence.as_millis()).unwrap_or(u64::MAX),
         cause: match served {
-            _ if silent == device.silent => String::new(),
+            _ if unresponsive == device.unresponsive => String::new(),
             Some(served) => format!("up for {} s without a pause", served.as_secs()),
             None if view.is_alive(device.node, now) => "its node is up, and does not serve it".to_string(),
             None => "its node is down".to_string(),

@@ -11,19 +11,19 @@ use std::collections::{BTreeSet, BinaryHeap};
 use cairn_proto::ids::{GroupId, GroupIndex, VolumeId};
 use cairn_proto::time::Time;
 
-use super::condition::{Conditions, Survey, VolumeCondition};
-use super::decide::{HealSettings, Standings, urgency};
-use super::view::View;
+use super::condition::{HealthEvaluator, Survey, VolumeCondition};
+use super::decide::{AvailabilityMap, HealSettings, urgency};
+use super::observations::Observations;
 use crate::limits::{SPARE_SEARCHES_MAX, SURVEY_VOLUMES_MAX, TROUBLED_MAX};
 use crate::state::State;
-use crate::state::watchlist::Sweep;
+use crate::state::watchlist::SweepCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    troubled: Sweep<GroupId>,
-    unsettled: Sweep<VolumeId>,
-    damaged: Sweep<VolumeId>,
-    pub(super) paused: Sweep<VolumeId>,
+    troubled: SweepCursor<GroupId>,
+    unsettled: SweepCursor<VolumeId>,
+    damaged: SweepCursor<VolumeId>,
+    pub(super) paused: SweepCursor<VolumeId>,
     /// Groups that the leader can repair, ordered by their number of reachable replicas.
     urgent: BTreeSet<(usize, GroupId)>,
     /// Volumes that need a repair worker but found no free node, in priority order.
@@ -53,15 +53,15 @@ fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item 
     all.filter(move |key| last.replace(*key) != Some(*key))
 }
 
-impl Standings {
+impl AvailabilityMap {
     /// Iterates, starting at `from`, over the groups that may need healing: those that are not healthy, have a member
     /// on an unhealthy device, or have a replica that refuses to be compared.
     pub(super) fn troubled_from<'a>(&'a self, state: &'a State, from: GroupId) -> impl Iterator<Item = GroupId> + 'a {
         let mut lists: Vec<Keys<'a, GroupId>> = vec![
-            Box::new(state.groups_not_whole().range(from..).copied()),
+            Box::new(state.unhealthy_groups().range(from..).copied()),
             Box::new(self.refusing.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
         ];
-        for device in self.unwell.keys() {
+        for device in self.unhealthy.keys() {
             lists.push(Box::new(state.groups_on(device).range(from..).copied()));
         }
         merged(lists)
@@ -72,7 +72,7 @@ impl Standings {
     pub(super) fn suspects<'a>(
         &'a self,
         state: &'a State,
-        view: &'a View,
+        view: &'a Observations,
         from: VolumeId,
     ) -> impl Iterator<Item = VolumeId> + 'a {
         let first = GroupId {
@@ -88,14 +88,14 @@ impl Standings {
     }
 
     /// Whether more than `TROUBLED_MAX` volumes may be unhealthy, which is too many to inspect in one pass.
-    pub(super) fn has_backlog(&self, state: &State, view: &View) -> bool {
+    pub(super) fn has_backlog(&self, state: &State, view: &Observations) -> bool {
         self.suspects(state, view, VolumeId(0)).nth(TROUBLED_MAX).is_some()
     }
 }
 
-impl View {
+impl Observations {
     /// Selects the groups that this healing round inspects.
-    pub(super) fn next_groups(&mut self, state: &State, standings: &Standings, now: Time) -> BTreeSet<GroupId> {
+    pub(super) fn next_groups(&mut self, state: &State, standings: &AvailabilityMap, now: Time) -> BTreeSet<GroupId> {
         let mut groups = BTreeSet::from_iter(
             standings
                 .troubled_from(state, GroupId::default())
@@ -107,14 +107,14 @@ impl View {
             groups.extend(urgent.into_iter().map(|(_, id)| id));
             groups
                 .iter()
-                .for_each(|id| self.note_urgency(state, standings, *id, now));
-            groups.extend(state.groups_under_way());
+                .for_each(|id| self.record_urgency(state, standings, *id, now));
+            groups.extend(state.groups_in_transition());
         }
         self.visits += groups.len() as u64;
         groups
     }
 
-    fn note_urgency(&mut self, state: &State, standings: &Standings, id: GroupId, now: Time) {
+    fn record_urgency(&mut self, state: &State, standings: &AvailabilityMap, id: GroupId, now: Time) {
         let copies = urgency(state, self, standings, id, now);
         self.backlog.urgent.extend(copies.map(|copies| (copies, id)));
         if self.backlog.urgent.len() > SURVEY_VOLUMES_MAX {
@@ -132,7 +132,7 @@ impl View {
                 .next(|from| self.damage.range(from..).map(|(id, _)| *id)),
         );
         volumes.extend(self.backlog.waiting.drain(..));
-        volumes.extend(self.tasks.keys().chain(self.chores.wanted()));
+        volumes.extend(self.tasks.keys().chain(self.background_tasks.requested()));
         volumes.retain(|id| state.volumes().contains_key(id));
         self.visits += volumes.len() as u64;
         volumes
@@ -140,20 +140,20 @@ impl View {
 
     /// Advances the incremental health survey by up to `SURVEY_VOLUMES_MAX` volumes. Returns false if so few volumes
     /// are unhealthy that no incremental survey is needed.
-    pub fn survey_on(
+    pub fn advance_survey(
         &mut self,
         state: &State,
         now: Time,
         settings: &HealSettings,
-        complete: impl Fn(&View, &mut VolumeCondition),
+        complete: impl Fn(&Observations, &mut VolumeCondition),
     ) -> bool {
         let (from, searches, mut survey) =
             self.backlog
                 .open
                 .take()
                 .unwrap_or((VolumeId(0), SPARE_SEARCHES_MAX, Survey::default()));
-        let mut conditions = Conditions::new(state, self, now, settings);
-        if !conditions.standings.has_backlog(state, self) {
+        let mut conditions = HealthEvaluator::new(state, self, now, settings);
+        if !conditions.availability.has_backlog(state, self) {
             drop(conditions);
             self.backlog.survey = None;
             return false;
@@ -161,23 +161,23 @@ impl View {
         conditions.spare_searches = searches;
         let mut volumes = Vec::from_iter(
             conditions
-                .standings
+                .availability
                 .suspects(state, self, from)
                 .take(SURVEY_VOLUMES_MAX + 1),
         );
         let next = volumes.get(SURVEY_VOLUMES_MAX).copied();
         volumes.truncate(SURVEY_VOLUMES_MAX);
         conditions.add_to(&mut survey, &volumes, complete);
-        survey.unwell.truncate(SURVEY_VOLUMES_MAX);
-        let Conditions {
-            standings,
+        survey.unhealthy.truncate(SURVEY_VOLUMES_MAX);
+        let HealthEvaluator {
+            availability: standings,
             spare_searches,
             ..
         } = { conditions };
         self.visits += volumes.len() as u64;
         for volume in volumes {
             for (index, _) in state.groups_of(volume) {
-                self.note_urgency(state, &standings, GroupId { volume, index }, now);
+                self.record_urgency(state, &standings, GroupId { volume, index }, now);
             }
         }
         match next {

@@ -6,11 +6,11 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
-use super::decide::{HealSettings, Standing, Standings, kept_though_lost};
-use super::view::{GroupReport, View};
+use super::decide::{Availability, AvailabilityMap, HealSettings, unejectable_lost_member};
+use super::observations::{GroupReport, Observations};
 use crate::limits::{SPARE_SEARCHES_MAX, TROUBLED_MAX};
 use crate::state::model::{Group, State, Volume};
-use crate::state::placement::Spares;
+use crate::state::placement::SpareSelector;
 
 /// Health of one replica group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,13 +18,13 @@ pub struct GroupCondition {
     /// Index of the group within its volume.
     pub index: GroupIndex,
     /// Number of replicas that the group should have.
-    pub wanted: usize,
+    pub desired: usize,
     /// Number of in-sync members that lack no blocks and do not refuse to be compared.
     pub in_sync: usize,
     /// Number of the members counted in `in_sync` that are reachable, as far as the leader knows.
     pub reachable: usize,
     /// Number of members that are not counted in `reachable` and whose nodes are in maintenance.
-    pub excused: usize,
+    pub in_maintenance: usize,
     /// Number of joining members, to which data is being copied.
     pub joining: usize,
     /// Number of stale members, which are waiting to be resynced or to be filled for the first time.
@@ -40,16 +40,16 @@ pub struct GroupCondition {
 impl GroupCondition {
     /// Whether the group has fewer reachable in-sync replicas than it should.
     pub fn is_degraded(&self) -> bool {
-        self.reachable < self.wanted
+        self.reachable < self.desired
     }
 
     /// Whether the group is down to one reachable replica for a reason other than maintenance.
     pub fn has_one_left(&self) -> bool {
-        self.reachable == 1 && 1 + self.excused < self.wanted
+        self.reachable == 1 && 1 + self.in_maintenance < self.desired
     }
 
     /// Whether the group is fully healthy: all replicas are reachable and compared, and no member is joining or stale.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
     }
 }
@@ -111,8 +111,8 @@ pub struct VolumeCondition {
 
 impl VolumeCondition {
     /// Whether the volume is fully healthy: it has no damage, and all its groups are healthy.
-    pub fn is_well(&self) -> bool {
-        !self.damaged && self.groups.iter().all(GroupCondition::is_whole)
+    pub fn is_healthy(&self) -> bool {
+        !self.damaged && self.groups.iter().all(GroupCondition::is_healthy)
     }
 
     /// Returns the smallest number of reachable in-sync replicas in any of the volume's groups.
@@ -128,33 +128,33 @@ pub struct Survey {
     pub totals: Totals,
     /// The unhealthy volumes, those with the fewest replicas first. Truncated if there are too many to inspect in one
     /// pass.
-    pub unwell: Vec<VolumeCondition>,
+    pub unhealthy: Vec<VolumeCondition>,
     /// Whether the totals are too low, because there are too many unhealthy volumes for one pass and the first
     /// incremental survey has not finished.
     pub is_partial: bool,
 }
 
 /// Computes the health of volumes at one point in time.
-pub struct Conditions<'a> {
+pub struct HealthEvaluator<'a> {
     state: &'a State,
-    view: &'a View,
+    observations: &'a Observations,
     now: Time,
     settings: HealSettings,
-    pub(super) standings: Standings,
-    spares: Option<Spares<'a>>,
+    pub(super) availability: AvailabilityMap,
+    spares: Option<SpareSelector<'a>>,
     /// Number of searches for a spare device that may still be made. Bounds the CPU time.
     pub(super) spare_searches: usize,
 }
 
-impl<'a> Conditions<'a> {
+impl<'a> HealthEvaluator<'a> {
     /// Prepares to evaluate volume health as of `now`.
-    pub fn new(state: &'a State, view: &'a View, now: Time, settings: &HealSettings) -> Conditions<'a> {
-        Conditions {
+    pub fn new(state: &'a State, view: &'a Observations, now: Time, settings: &HealSettings) -> HealthEvaluator<'a> {
+        HealthEvaluator {
             state,
-            view,
+            observations: view,
             now,
             settings: *settings,
-            standings: Standings::new(state, view, now, settings),
+            availability: AvailabilityMap::new(state, view, now, settings),
             spares: None,
             spare_searches: SPARE_SEARCHES_MAX,
         }
@@ -163,36 +163,36 @@ impl<'a> Conditions<'a> {
     /// Returns the cluster-wide totals and the unhealthy volumes, those with the fewest replicas first.
     pub fn survey(&mut self) -> (Totals, Vec<VolumeCondition>) {
         let survey = self.survey_with(|_, _| ());
-        (survey.totals, survey.unwell)
+        (survey.totals, survey.unhealthy)
     }
 
     /// Like `survey`, but calls `complete` to amend each volume's condition before it is counted. With too many
-    /// unhealthy volumes for one pass, returns the last result of [`View::survey_on`].
-    pub fn survey_with(&mut self, complete: impl Fn(&View, &mut VolumeCondition)) -> Survey {
+    /// unhealthy volumes for one pass, returns the last result of [`Observations::advance_survey`].
+    pub fn survey_with(&mut self, complete: impl Fn(&Observations, &mut VolumeCondition)) -> Survey {
         let state = self.state;
         let mut survey = Survey::default();
         let suspects = Vec::from_iter(
-            self.standings
-                .suspects(state, self.view, VolumeId(0))
+            self.availability
+                .suspects(state, self.observations, VolumeId(0))
                 .take(TROUBLED_MAX + 1),
         );
         survey.is_partial = suspects.len() > TROUBLED_MAX;
-        match self.view.backlog.survey.as_ref().filter(|_| survey.is_partial) {
+        match self.observations.backlog.survey.as_ref().filter(|_| survey.is_partial) {
             Some(last) => survey.clone_from(last),
             None => self.add_to(&mut survey, &suspects, complete),
         }
-        if state.checks_itself() {
+        if state.self_checks_enabled() {
             let others = state.volumes().keys().filter(|id| !suspects.contains(id));
             for condition in others.filter_map(|id| self.volume(*id)) {
                 assert!(
-                    condition.is_well() && condition.repairs.is_empty(),
+                    condition.is_healthy() && condition.repairs.is_empty(),
                     "the survey overlooks {condition:?}"
                 );
             }
         }
         survey.totals.groups = state.groups().len() as u64;
         survey
-            .unwell
+            .unhealthy
             .retain(|condition| state.volumes().contains_key(&condition.volume));
         survey
     }
@@ -201,18 +201,18 @@ impl<'a> Conditions<'a> {
         &mut self,
         survey: &mut Survey,
         volumes: &[VolumeId],
-        complete: impl Fn(&View, &mut VolumeCondition),
+        complete: impl Fn(&Observations, &mut VolumeCondition),
     ) {
-        let view = self.view;
+        let view = self.observations;
         for mut condition in volumes.iter().filter_map(|id| self.volume(*id)) {
             complete(view, &mut condition);
             survey.totals.add(&condition);
-            if !condition.is_well() {
-                survey.unwell.push(condition);
+            if !condition.is_healthy() {
+                survey.unhealthy.push(condition);
             }
         }
         survey
-            .unwell
+            .unhealthy
             .sort_by_key(|condition| (condition.fewest_replicas(), condition.volume));
     }
 
@@ -220,12 +220,12 @@ impl<'a> Conditions<'a> {
     pub fn volume(&mut self, id: VolumeId) -> Option<VolumeCondition> {
         let state = self.state;
         let volume = state.volumes().get(&id)?;
-        let report = self.view.attachment(id);
+        let report = self.observations.attachment(id);
         let mut condition = VolumeCondition {
             volume: id,
             groups: vec![],
             repairs: vec![],
-            damaged: self.view.is_damaged(id),
+            damaged: self.observations.is_damaged(id),
             repair_worker: volume.holder.as_ref().is_some_and(|holder| holder.repair_worker),
             damaged_blocks: report.map_or((0, 0), |report| (report.damaged_blocks, report.repaired_blocks)),
         };
@@ -242,19 +242,21 @@ impl<'a> Conditions<'a> {
     fn group(&self, volume: &Volume, id: GroupId, group: &Group, said: Option<&GroupReport>) -> GroupCondition {
         let in_sync = group.in_sync.len();
         let members = group.in_sync.iter();
-        let answering = members.clone().filter(|device| self.standings.is_well(device));
-        let has_all =
-            |device: &&DeviceId| !self.view.lacks(self.state, id, device) && !self.standings.refuses(id, device);
+        let answering = members.clone().filter(|device| self.availability.is_up(device));
+        let has_all = |device: &&DeviceId| {
+            !self.observations.lacks(self.state, id, device) && !self.availability.refuses(id, device)
+        };
         let unsound = members
             .clone()
-            .filter(|device| !self.standings.is_well(device) || !has_all(device));
-        let is_excused = |device: &&DeviceId| self.state.is_in_maintenance(device) && !self.standings.is_lost(device);
+            .filter(|device| !self.availability.is_up(device) || !has_all(device));
+        let is_excused =
+            |device: &&DeviceId| self.state.is_in_maintenance(device) && !self.availability.is_lost(device);
         GroupCondition {
             index: id.index,
-            wanted: volume.replicas.into(),
+            desired: volume.replicas.into(),
             in_sync: members.filter(has_all).count(),
             reachable: answering.clone().filter(has_all).count(),
-            excused: unsound
+            in_maintenance: unsound
                 .chain(&group.joining)
                 .chain(&group.stale)
                 .filter(is_excused)
@@ -264,7 +266,7 @@ impl<'a> Conditions<'a> {
             below_quorum: answering.count() < volume.quorums().write(in_sync),
             phase: said
                 .map(|said| said.phase)
-                .or_else(|| self.view.healthy_in(id).map(|_| GroupPhase::Serving)),
+                .or_else(|| self.observations.healthy_in(id).map(|_| GroupPhase::Serving)),
             // If the volume was released with equal replicas, that is newer than any report.
             compared_percent: said
                 .filter(|said| said.is_comparing() && !volume.replicas_equal)
@@ -285,26 +287,30 @@ impl<'a> Conditions<'a> {
             let progress = said.and_then(|said| said.members.get(device)).copied();
             let progress = progress.unwrap_or_default();
             let of_group = GroupId { volume: id, index };
-            let kept = kept_though_lost(of_group, volume, group, &self.standings);
+            let kept = unejectable_lost_member(of_group, volume, group, &self.availability);
             let is_kept = group.moving.is_none() && kept == Some(*device);
-            let lacks = self.view.lacks(self.state, of_group, device);
+            let lacks = self.observations.lacks(self.state, of_group, device);
             let is_filled = progress.connected && (lacks || !is_in_sync);
-            let state = match self.standings.of(device) {
-                Standing::Away => RepairState::AwaitingReturn,
-                Standing::Lost if (is_kept || !is_in_sync) && !self.has_spare(of_group, device) => RepairState::NoSpare,
-                Standing::Lost => RepairState::Waiting,
-                Standing::Well if is_kept && !self.has_spare(of_group, device) => RepairState::NoSpare,
-                Standing::Well if is_kept => RepairState::Waiting,
-                Standing::Well if is_filled && progress.comparing => RepairState::Comparing,
-                Standing::Well if is_filled && (is_in_sync || group.joining.contains(device)) => RepairState::Copying,
-                Standing::Well if is_in_sync && !lacks => continue,
-                Standing::Well => RepairState::Waiting,
+            let state = match self.availability.of(device) {
+                Availability::Down => RepairState::AwaitingReturn,
+                Availability::Lost if (is_kept || !is_in_sync) && !self.has_spare(of_group, device) => {
+                    RepairState::NoSpare
+                }
+                Availability::Lost => RepairState::Waiting,
+                Availability::Up if is_kept && !self.has_spare(of_group, device) => RepairState::NoSpare,
+                Availability::Up if is_kept => RepairState::Waiting,
+                Availability::Up if is_filled && progress.comparing => RepairState::Comparing,
+                Availability::Up if is_filled && (is_in_sync || group.joining.contains(device)) => RepairState::Copying,
+                Availability::Up if is_in_sync && !lacks => continue,
+                Availability::Up => RepairState::Waiting,
             };
-            let rate = self.view.rate(id, index, *device);
+            let rate = self.observations.rate(id, index, *device);
             let rate = rate.filter(|_| matches!(state, RepairState::Copying | RepairState::Comparing));
             let remaining_ms = match state {
                 RepairState::AwaitingReturn if !self.state.is_in_maintenance(device) => {
-                    let silence = self.view.absence(device, &self.state.devices()[device], self.now);
+                    let silence = self
+                        .observations
+                        .absence(device, &self.state.devices()[device], self.now);
                     let left = self.settings.timeout().saturating_sub(silence);
                     Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
                 }
@@ -319,7 +325,7 @@ impl<'a> Conditions<'a> {
                 moving: group
                     .moving
                     .as_ref()
-                    .is_some_and(|it| it.to == *device && matches!(self.standings.of(&it.from), Standing::Well)),
+                    .is_some_and(|it| it.to == *device && matches!(self.availability.of(&it.from), Availability::Up)),
                 copied_blocks: progress.copied_blocks,
                 lacking_blocks: progress.lacking_blocks,
                 bytes_per_second: rate.map(|rate| rate.saturating_mul(BLOCK_BYTES as u64)),
@@ -337,7 +343,7 @@ impl<'a> Conditions<'a> {
         };
         self.spare_searches = left;
         let state = self.state;
-        let view = self.view;
+        let view = self.observations;
         let now = self.now;
         let spares = self
             .spares
@@ -361,7 +367,7 @@ pub struct Totals {
     /// Number of groups with fewer reachable in-sync replicas than they should have.
     pub degraded: u64,
     /// Number of degraded groups that lack only replicas on nodes in maintenance. These are not reported as a problem.
-    pub excused: u64,
+    pub in_maintenance: u64,
     /// Number of groups without a write quorum, in which writes are blocked.
     pub below_quorum: u64,
     /// Number of groups that are down to one reachable replica for a reason other than maintenance.
@@ -377,7 +383,7 @@ pub struct Totals {
     /// Number of volumes that are attached by a repair worker.
     pub repair_workers: u64,
     /// Number of volumes that are not fully healthy.
-    pub unwell_volumes: u64,
+    pub unhealthy_volumes: u64,
     /// Number of volumes with at least one group that has no write quorum.
     pub unavailable_volumes: u64,
     /// Number of bytes that repairs have yet to copy.
@@ -394,7 +400,8 @@ impl Totals {
         let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u64;
         self.groups += condition.groups.len() as u64;
         self.degraded += count(|group| group.is_degraded());
-        self.excused += count(|group| group.is_degraded() && group.reachable + group.excused >= group.wanted);
+        self.in_maintenance +=
+            count(|group| group.is_degraded() && group.reachable + group.in_maintenance >= group.desired);
         self.below_quorum += count(|group| group.below_quorum);
         self.one_left += count(|group| group.has_one_left());
         self.filling += count(|group| group.is_degraded() && group.joining > 0);
@@ -403,7 +410,7 @@ impl Totals {
         self.no_spare += condition.repairs.iter().filter(no_spare).count() as u64;
         self.damaged_volumes += u64::from(condition.damaged);
         self.repair_workers += u64::from(condition.repair_worker);
-        self.unwell_volumes += u64::from(!condition.is_well());
+        self.unhealthy_volumes += u64::from(!condition.is_healthy());
         self.unavailable_volumes += count(|group| group.below_quorum).min(1);
         for repair in condition
             .repairs

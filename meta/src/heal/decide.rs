@@ -3,7 +3,7 @@
 //! reports it has received.
 //!
 //! Safety does not depend on these decisions. [`State::apply`] checks every change of a group, and
-//! [`View::displaceable`] determines which holder a repair worker may displace. A wrong decision only costs time or a
+//! [`Observations::displaceable`] determines which holder a repair worker may displace. A wrong decision only costs time or a
 //! surplus replica.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,18 +13,18 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::absence::notes;
+use super::absence::absence_updates;
+use super::background_tasks::{BALANCING, task_limit};
 use super::balance::balance;
-use super::chores::{BALANCING, places};
 use super::moves::{moves, usable};
-use super::view::{Task, View};
+use super::observations::{Observations, Task};
 use crate::limits::{
     NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, SURVEY_VOLUMES_MAX, SWEEP_MAX,
     TASKS_PER_PLACE_MAX, UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
-use crate::state::model::{DeviceState, Group, Purpose, State, Volume};
-use crate::state::placement::Spares;
+use crate::state::model::{DeviceState, Group, MovePurpose, State, Volume};
+use crate::state::placement::SpareSelector;
 use crate::state::space::Fullness;
 
 /// Operator-configurable settings for healing.
@@ -63,48 +63,48 @@ fn ms(ms: u64) -> Duration {
 
 /// Availability of a device, as healing sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum Availability {
     /// The device appears in recent heartbeats and accepts writes.
-    Well,
+    Up,
     /// The device is unresponsive, but the leader is still waiting for it to return.
-    Away,
+    Down,
     /// The device has failed, was removed or replaced, or has been down too long. Its replicas are rebuilt elsewhere.
     Lost,
 }
 
 /// Availability of every device at one point in time, as input to a healing round.
-pub(crate) struct Standings {
-    pub(super) unwell: BTreeMap<DeviceId, Standing>,
+pub(crate) struct AvailabilityMap {
+    pub(super) unhealthy: BTreeMap<DeviceId, Availability>,
     /// The groups that this healing round inspects.
     visited: BTreeSet<GroupId>,
     /// Replicas that cannot be compared with the others, even though their device may be healthy. Their group serves no
     /// I/O.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
     /// Replicas on returned devices that may have good copies of blocks that their group has lost.
-    may_mend: BTreeSet<(GroupId, DeviceId)>,
+    may_repair: BTreeSet<(GroupId, DeviceId)>,
 }
 
-impl Standings {
-    pub(crate) fn new(state: &State, view: &View, now: Time, settings: &HealSettings) -> Standings {
+impl AvailabilityMap {
+    pub(crate) fn new(state: &State, view: &Observations, now: Time, settings: &HealSettings) -> AvailabilityMap {
         let timeout = settings.timeout();
         let standing = |id: &DeviceId, device: &crate::state::model::Device| match device.state {
-            DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Standing::Lost,
-            DeviceState::Active if view.is_served(id, now) => Standing::Well,
-            DeviceState::Active if state.is_in_maintenance(id) => Standing::Away,
+            DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Availability::Lost,
+            DeviceState::Active if view.is_served(id, now) => Availability::Up,
+            DeviceState::Active if state.is_in_maintenance(id) => Availability::Down,
             // Draining a dead disk is how an operator ends the wait for it.
-            DeviceState::Active if device.silent && device.life.draining.is_some() => Standing::Lost,
-            DeviceState::Active if view.absence(id, device, now) >= timeout => Standing::Lost,
-            DeviceState::Active => Standing::Away,
+            DeviceState::Active if device.unresponsive && device.attributes.draining.is_some() => Availability::Lost,
+            DeviceState::Active if view.absence(id, device, now) >= timeout => Availability::Lost,
+            DeviceState::Active => Availability::Down,
         };
         let doubtful = view
-            .hearing(state, now)
-            .filter(|(_, device, is_heard)| !is_heard || device.state != DeviceState::Active);
+            .device_liveness(state, now)
+            .filter(|(_, device, is_live)| !is_live || device.state != DeviceState::Active);
         let all = doubtful.map(|(id, device, _)| (*id, standing(id, device)));
-        Standings {
+        AvailabilityMap {
             visited: BTreeSet::new(),
-            unwell: all.filter(|(_, standing)| *standing != Standing::Well).collect(),
+            unhealthy: all.filter(|(_, standing)| *standing != Availability::Up).collect(),
             refusing: view.refusing(now),
-            may_mend: view
+            may_repair: view
                 .late
                 .iter()
                 .filter(|(_, waits)| **waits)
@@ -113,12 +113,12 @@ impl Standings {
         }
     }
 
-    pub(crate) fn of(&self, device: &DeviceId) -> Standing {
-        self.unwell.get(device).copied().unwrap_or(Standing::Well)
+    pub(crate) fn of(&self, device: &DeviceId) -> Availability {
+        self.unhealthy.get(device).copied().unwrap_or(Availability::Up)
     }
 
-    pub(crate) fn is_well(&self, device: &DeviceId) -> bool {
-        self.of(device) == Standing::Well
+    pub(crate) fn is_up(&self, device: &DeviceId) -> bool {
+        self.of(device) == Availability::Up
     }
 
     pub(super) fn refuses(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -130,9 +130,10 @@ impl Standings {
     pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
         let existing = self.visited.iter().filter_map(|id| state.groups().get_key_value(id));
         let troubled: BTreeSet<&GroupId> = existing.map(|(id, _)| id).collect();
-        if state.checks_itself() {
+        if state.self_checks_enabled() {
             for (id, volume, group) in state.resolve(state.groups().keys().filter(|id| !troubled.contains(id))) {
-                let is_calm = want(state, id, volume, group, self).is_none() && !is_actionable(volume, group, self);
+                let is_calm =
+                    needed_change(state, id, volume, group, self).is_none() && !is_actionable(volume, group, self);
                 assert!(is_calm, "healing overlooks group {id}: {group:?}");
             }
         }
@@ -140,21 +141,21 @@ impl Standings {
     }
 
     pub(crate) fn is_lost(&self, device: &DeviceId) -> bool {
-        self.of(device) == Standing::Lost
+        self.of(device) == Availability::Lost
     }
 }
 
-/// Runs one healing round and returns the commands that the leader should propose, in order. Records in `view` which
+/// Runs one healing round and returns the commands that the leader should propose, in order. Records in `observations` which
 /// nodes are assigned to repair which volumes.
-pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings) -> Vec<Command> {
+pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &HealSettings) -> Vec<Command> {
     view.timeout = settings.timeout();
     view.follow(state, now);
     view.usage.forget_deleted(state);
-    let mut standings = Standings::new(state, view, now, settings);
+    let mut standings = AvailabilityMap::new(state, view, now, settings);
     standings.visited = view.next_groups(state, &standings, now);
     assign(state, view, &standings, now);
     let mut commands: Vec<Command> = Vec::new();
-    let notes = notes(state, view, now);
+    let notes = absence_updates(state, view, now);
     if !notes.is_empty() {
         commands.push(NoteDevices { devices: notes }.into());
     }
@@ -169,21 +170,27 @@ pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings
 }
 
 /// A membership change that a replica group needs.
-pub(super) enum Want {
+pub(super) enum MembershipChange {
     /// Replace this joining or stale member with a spare device.
-    Spare(DeviceId),
+    Replace(DeviceId),
     /// Replace this member with a spare device, but keep it in the in-sync set until the spare is in sync.
     Move(DeviceId),
     /// Remove this member, because the group has enough replicas without it.
-    Release(DeviceId),
+    Remove(DeviceId),
 }
 
 /// Returns the next membership change that the group needs, if any. Changes are made one at a time, because each raises
 /// the epoch.
-fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<Want> {
+fn needed_change(
+    state: &State,
+    id: GroupId,
+    volume: &Volume,
+    group: &Group,
+    standings: &AvailabilityMap,
+) -> Option<MembershipChange> {
     let is_idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
-    if let Some(lost) = kept_though_lost(id, volume, group, standings).filter(|_| is_idle) {
-        return Some(Want::Move(lost));
+    if let Some(lost) = unejectable_lost_member(id, volume, group, standings).filter(|_| is_idle) {
+        return Some(MembershipChange::Move(lost));
     }
     // During a move the group has one extra replica.
     let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
@@ -193,9 +200,9 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
             || ((state.is_draining(device) || is_full(state, standings, device))
-                && !standings.may_mend.contains(&(id, *device)))
-            || (state.may_be_newer(id, device) && !state.wants_found(device))
-            || (group.is_placeholder(device) && standings.of(device) == Standing::Away)
+                && !standings.may_repair.contains(&(id, *device)))
+            || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
+            || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
     };
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
@@ -204,19 +211,24 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
         // Lost members can be removed. If enough members are in sync, so can stale ones.
         let all_in_sync = group.in_sync.len() >= replicas;
         let surplus = group.stale.iter().filter(|_| all_in_sync);
-        return lost.iter().chain(surplus).find(can_go).copied().map(Want::Release);
+        return lost
+            .iter()
+            .chain(surplus)
+            .find(can_go)
+            .copied()
+            .map(MembershipChange::Remove);
     }
     // Members of the rescue set keep their replicas, and a spare is added alongside them.
     let lost = *lost.iter().min_by_key(|device| is_full(state, standings, device))?;
     // Cancel a balancing move instead of choosing a spare, because balancing picks its own targets.
     match group.optional_move().is_some() && is_only_target(volume, group, &lost) {
-        true => Some(Want::Release(lost)),
-        false => Some(Want::Spare(lost)),
+        true => Some(MembershipChange::Remove(lost)),
+        false => Some(MembershipChange::Replace(lost)),
     }
 }
 
-fn is_full(state: &State, standings: &Standings, device: &DeviceId) -> bool {
-    standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full
+fn is_full(state: &State, standings: &AvailabilityMap, device: &DeviceId) -> bool {
+    standings.is_up(device) && state.devices()[device].fullness() == Fullness::Full
 }
 
 /// Returns a lost in-sync member that cannot be ejected although the group has its full number of replicas. That
@@ -224,14 +236,19 @@ fn is_full(state: &State, standings: &Standings, device: &DeviceId) -> bool {
 /// lost one.
 ///
 /// A replica that refuses to be compared counts as lost if all other replicas are healthy.
-pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<DeviceId> {
+pub(super) fn unejectable_lost_member(
+    id: GroupId,
+    volume: &Volume,
+    group: &Group,
+    standings: &AvailabilityMap,
+) -> Option<DeviceId> {
     let is_full = group.in_sync.len() >= usize::from(volume.replicas);
     if !is_full || group.in_sync.len() > volume.quorums().in_sync_min() {
         return None;
     }
     let refusing = || {
         let (refusing, others): (Vec<DeviceId>, _) = group.in_sync.iter().partition(|it| standings.refuses(id, it));
-        let can_fill = !others.is_empty() && others.iter().all(|device| standings.is_well(device));
+        let can_fill = !others.is_empty() && others.iter().all(|device| standings.is_up(device));
         refusing.first().copied().filter(|_| can_fill)
     };
     let lost = group.in_sync.iter().find(|device| standings.is_lost(device));
@@ -245,29 +262,29 @@ fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
 }
 
 /// The queue of groups that need a membership change, and the rebuilds in progress that limit how many may start.
-pub(super) struct Queue<'a> {
+pub(super) struct ChangeQueue<'a> {
     /// Groups that need a change, each preceded by its number of reachable replicas, fewest first.
-    pub(super) wanted: Vec<(usize, GroupId, &'a Volume, &'a Group, Want)>,
+    pub(super) pending: Vec<(usize, GroupId, &'a Volume, &'a Group, MembershipChange)>,
     /// Number of rebuilds in progress on each target device.
     filling: BTreeMap<DeviceId, usize>,
-    pub(super) under_way: usize,
+    pub(super) in_progress: usize,
 }
 
-impl<'a> Queue<'a> {
+impl<'a> ChangeQueue<'a> {
     pub(super) fn new<'b>(
         state: &'a State,
-        view: &View,
-        standings: &Standings,
+        view: &Observations,
+        standings: &AvailabilityMap,
         groups: impl IntoIterator<Item = &'b GroupId>,
-    ) -> Queue<'a> {
+    ) -> ChangeQueue<'a> {
         let mut wanted = Vec::new();
         let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
         for (id, volume, group) in state.resolve(groups) {
-            let want = want(state, id, volume, group, standings);
+            let want = needed_change(state, id, volume, group, standings);
             if want.is_none() && group.rebuilding.is_empty() {
                 continue;
             }
-            let copies = replicas_within_reach(volume, group, standings);
+            let copies = reachable_replicas(volume, group, standings);
             if copies.is_some() && group.optional_move().is_none() {
                 for device in &group.rebuilding {
                     *filling.entry(*device).or_default() += 1;
@@ -275,10 +292,10 @@ impl<'a> Queue<'a> {
             }
             match (want, copies) {
                 // Too few members are reachable to copy data to a spare.
-                (None, _) | (Some(Want::Spare(_) | Want::Move(_)), None) => {}
-                (Some(Want::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
+                (None, _) | (Some(MembershipChange::Replace(_) | MembershipChange::Move(_)), None) => {}
+                (Some(MembershipChange::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
                 // One spare would not make this group writable again, so other groups need it more.
-                (Some(Want::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
+                (Some(MembershipChange::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
                 (Some(want), copies) => wanted.push((copies.unwrap_or(0), id, volume, group, want)),
             }
         }
@@ -288,45 +305,45 @@ impl<'a> Queue<'a> {
             .filter(|(device, _)| !standings.is_lost(device))
             .map(|(_, count)| count)
             .sum();
-        Queue {
-            wanted,
+        ChangeQueue {
+            pending: wanted,
             filling,
-            under_way,
+            in_progress: under_way,
         }
     }
 
     /// Whether the per-device limit allows one more rebuild onto `device`.
-    pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
+    pub(super) fn has_free_slot(&self, device: &DeviceId) -> bool {
         self.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1)
     }
 }
 
 /// Returns the commands that replace or remove group members now. Groups with the fewest replicas come first, up to the
 /// limits on concurrent rebuilds.
-fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
-    let mut queue = Queue::new(state, view, standings, standings.troubled(state));
-    let mut spares: Option<Spares<'_>> = None;
+fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap, now: Time) -> Vec<Command> {
+    let mut queue = ChangeQueue::new(state, view, standings, standings.troubled(state));
+    let mut spares: Option<SpareSelector<'_>> = None;
     let mut replacements = Vec::new();
-    for (_, id, volume, group, want) in std::mem::take(&mut queue.wanted) {
+    for (_, id, volume, group, want) in std::mem::take(&mut queue.pending) {
         if replacements.len() >= REBUILDS_MAX.0 {
             break;
         }
-        let is_move = matches!(want, Want::Move(_));
+        let is_move = matches!(want, MembershipChange::Move(_));
         let (lost, spare) = match want {
-            Want::Release(lost) => (lost, None),
-            Want::Spare(_) | Want::Move(_) if queue.under_way >= REBUILDS_MAX.0 => continue,
-            Want::Spare(lost) | Want::Move(lost) => {
+            MembershipChange::Remove(lost) => (lost, None),
+            MembershipChange::Replace(_) | MembershipChange::Move(_) if queue.in_progress >= REBUILDS_MAX.0 => continue,
+            MembershipChange::Replace(lost) | MembershipChange::Move(lost) => {
                 let spares = spares.get_or_insert_with(|| usable(state, view, now));
                 // A lost member without a spare must not block the other lost members, whose failure domains may have
                 // one.
                 let others = group.joining.iter().chain(&group.stale).copied();
                 let is_next = |it: &DeviceId| *it != lost && standings.is_lost(it) && group.moving.is_none();
                 let mut all = [lost].into_iter().chain(others.filter(is_next));
-                let has_turn = |device: &DeviceId| queue.has_turn(device);
+                let has_turn = |device: &DeviceId| queue.has_free_slot(device);
                 match all.find_map(|it| Some((it, spares.choose(&spares.vacancy(id, it), has_turn)?))) {
                     Some((lost, spare)) => {
                         *queue.filling.entry(spare).or_default() += 1;
-                        queue.under_way += 1;
+                        queue.in_progress += 1;
                         (lost, Some(spare))
                     }
                     // Cancel the move. A new move may target the failure domain of the leaving replica, which a spare
@@ -338,7 +355,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
         };
         let cause = match standings.refuses(id, &lost) {
             true => "its replica can't be compared with the others".to_string(),
-            false => why_lost(state, view, standings, group, &lost, now),
+            false => loss_reason(state, view, standings, group, &lost, now),
         };
         let volume = id.volume;
         let index = id.index;
@@ -350,7 +367,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                 epoch,
                 from: lost,
                 to,
-                purpose: Purpose::Safety,
+                purpose: MovePurpose::Safety,
                 cause,
             }),
             None => Command::from(ReplaceMember {
@@ -366,10 +383,10 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
     replacements
 }
 
-pub(super) fn why_lost(
+pub(super) fn loss_reason(
     state: &State,
-    view: &View,
-    standings: &Standings,
+    view: &Observations,
+    standings: &AvailabilityMap,
     group: &Group,
     device: &DeviceId,
     now: Time,
@@ -399,15 +416,15 @@ pub(super) fn why_lost(
 }
 
 /// Whether a holder's coordinator could improve the group now, by filling or ejecting a member.
-fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool {
+fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> bool {
     let fill = group.joining.iter().chain(&group.stale);
     let replicas = usize::from(volume.replicas);
     let missing = group.in_sync.len() < replicas || !group.joining.is_empty() || group.moving.is_some();
-    if missing && fill.clone().any(|device| standings.is_well(device)) {
+    if missing && fill.clone().any(|device| standings.is_up(device)) {
         return true;
     }
     // A spare has replaced a member that was still needed at the time, so the group has one replica too many.
-    if group.in_sync.len() > replicas && group.in_sync.iter().all(|device| standings.is_well(device)) {
+    if group.in_sync.len() > replicas && group.in_sync.iter().all(|device| standings.is_up(device)) {
         return true;
     }
     // A lost member must be ejected before a spare can replace it.
@@ -416,7 +433,13 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
 
 /// Returns the number of reachable replicas of group `id` (fewer is more urgent), or `None` unless the group is waiting
 /// for a spare or a repair worker.
-pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: GroupId, now: Time) -> Option<usize> {
+pub(super) fn urgency(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    id: GroupId,
+    now: Time,
+) -> Option<usize> {
     let group = state.groups().get(&id)?;
     let volume = &state.volumes()[&id.volume];
     let needs_worker = || {
@@ -426,20 +449,20 @@ pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: Gro
             && !view.tasks.contains_key(&id.volume)
             && may_be_repaired(state, view, id.volume, now)
     };
-    replicas_within_reach(volume, group, standings)
-        .filter(|_| want(state, id, volume, group, standings).is_some() || needs_worker())
+    reachable_replicas(volume, group, standings)
+        .filter(|_| needed_change(state, id, volume, group, standings).is_some() || needs_worker())
 }
 
 /// Assigns nodes as repair workers to volumes that need one and that no live guest holds. Volumes with the fewest
 /// replicas come first.
-fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
+fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) {
     let volumes = view.next_volumes(state, now);
-    let mut needy = needy(state, view, standings, &volumes, now);
-    if state.checks_itself() && state.volumes().len() <= SWEEP_MAX {
+    let mut needy = volumes_needing_worker(state, view, standings, &volumes, now);
+    if state.self_checks_enabled() && state.volumes().len() <= SWEEP_MAX {
         for (id, volume) in state.volumes().iter().filter(|(id, _)| !volumes.contains(id)) {
-            let has_chore = view.chores.rank(state, id, volume, view.planted).is_some();
+            let has_background_task = view.background_tasks.rank(state, id, volume, view.planted).is_some();
             assert!(
-                !has_chore && !view.needs_equal_replicas(*id, state, now),
+                !has_background_task && !view.needs_equal_replicas(*id, state, now),
                 "healing overlooks volume {id}"
             );
         }
@@ -449,11 +472,11 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         .paused
         .next(|from| view.paused.range(from..).map(|(id, _)| *id));
     for volume in paused {
-        if need(state, view, standings, volume, now).is_none() {
+        if repair_rank(state, view, standings, volume, now).is_none() {
             view.paused.remove(&volume);
         }
     }
-    view.chores
+    view.background_tasks
         .add_to(&mut needy, &volumes, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(view, &needy, now);
@@ -462,9 +485,9 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     for task in view.tasks.values() {
         *load.entry(task.node).or_default() += 1;
     }
-    let is_free = |volume: &VolumeId, view: &View| {
+    let is_free = |volume: &VolumeId, view: &Observations| {
         let paused = view.paused.get(volume).is_some_and(|(until, _)| *until > now);
-        (!paused || view.chores.is_wanted(volume))
+        (!paused || view.background_tasks.is_requested(volume))
             && !view.tasks.contains_key(volume)
             && may_be_repaired(state, view, *volume, now)
     };
@@ -476,11 +499,11 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         }
         // Prefer the node that is already repairing the volume, perhaps for an earlier leader.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
-        let mut able = match view.tasks.len() < places(rank) * TASKS_PER_PLACE_MAX {
-            true => able_nodes(state, view, standings, volume, now),
+        let mut able = match view.tasks.len() < task_limit(rank) * TASKS_PER_PLACE_MAX {
+            true => eligible_nodes(state, view, standings, volume, now),
             false => BTreeSet::new(),
         };
-        able.retain(|node| load.get(node).copied().unwrap_or(0) < places(rank) || at_work == Some(*node));
+        able.retain(|node| load.get(node).copied().unwrap_or(0) < task_limit(rank) || at_work == Some(*node));
         let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
             view.backlog.waiting.push(volume);
@@ -491,7 +514,7 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
             node,
             generation_seen: state.volumes()[&volume].generation,
             since: now,
-            over: None,
+            released_at: None,
         };
         view.tasks.insert(volume, task);
     }
@@ -508,16 +531,16 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
 /// Groups with too few members do not count towards the limits on healing. Otherwise: 1. Many groups permanently lose
 /// all replicas but one. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No
 /// other group gets a spare any more.
-pub(super) fn replicas_within_reach(volume: &Volume, group: &Group, standings: &Standings) -> Option<usize> {
-    let copies = group.in_sync.iter().filter(|device| standings.is_well(device)).count();
+pub(super) fn reachable_replicas(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> Option<usize> {
+    let copies = group.in_sync.iter().filter(|device| standings.is_up(device)).count();
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// Returns the volumes of this round for which a repair worker has work, each with its priority rank from [`need`].
-fn needy(
+/// Returns the volumes of this round for which a repair worker has work, each with its priority rank from [`repair_rank`].
+fn volumes_needing_worker(
     state: &State,
-    view: &View,
-    standings: &Standings,
+    view: &Observations,
+    standings: &AvailabilityMap,
     volumes: &BTreeSet<VolumeId>,
     now: Time,
 ) -> BTreeMap<VolumeId, usize> {
@@ -526,20 +549,26 @@ fn needy(
         .filter(|(_, volume, group)| is_actionable(volume, group, standings));
     let all = BTreeSet::from_iter(actionable.map(|(id, ..)| id.volume).chain(volumes.iter().copied()));
     let free = all.into_iter().filter(|id| may_be_repaired(state, view, *id, now));
-    free.filter_map(|id| Some((id, need(state, view, standings, id, now)?)))
+    free.filter_map(|id| Some((id, repair_rank(state, view, standings, id, now)?)))
         .collect()
 }
 
 /// Returns the priority rank of volume `id` for a repair worker (lower is more urgent): the number of reachable
 /// replicas in its worst repairable group. Balancing moves rank last. `None` if there is no work.
-fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Time) -> Option<usize> {
+fn repair_rank(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    id: VolumeId,
+    now: Time,
+) -> Option<usize> {
     let volume = state.volumes().get(&id)?;
     let is_unequal = !view.has_reporting_guest(id, volume, now) && view.needs_equal_replicas(id, state, now);
     // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
     // however, must be fenced immediately.
     let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
-    let needs_all = view.is_damaged(id)
-        || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_well(device))));
+    let needs_all =
+        view.is_damaged(id) || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_up(device))));
     let groups = state
         .groups_of(id)
         .filter(|(_, group)| needs_all || is_actionable(volume, group, standings));
@@ -548,13 +577,13 @@ fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Ti
         _ => replicas,
     };
     groups
-        .filter_map(|(_, group)| Some(rank(group, replicas_within_reach(volume, group, standings)?)))
+        .filter_map(|(_, group)| Some(rank(group, reachable_replicas(volume, group, standings)?)))
         .min()
 }
 
 /// Whether a repair worker may attach `volume`: it has no holder, or its holder counts as dead, or its holder is a
 /// repair worker known to this leader. A new leader soon learns of workers assigned by an earlier one.
-fn may_be_repaired(state: &State, view: &View, volume: VolumeId, now: Time) -> bool {
+fn may_be_repaired(state: &State, view: &Observations, volume: VolumeId, now: Time) -> bool {
     let Some(holder) = &state.volumes()[&volume].holder else {
         return !state.volumes()[&volume].unclaimed || view.displaceable(volume, state, now).is_some();
     };
@@ -564,11 +593,11 @@ fn may_be_repaired(state: &State, view: &View, volume: VolumeId, now: Time) -> b
 }
 
 /// Removes repair tasks that are done, were taken over by another client, have lost their node, or make no progress.
-fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
+fn end_tasks(view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Time) {
     let mut stuck = Vec::new();
     for (volume, task) in &view.tasks {
         let (moved, compares) = view.progress(*volume).unwrap_or((task.since, false));
-        let still = now.saturating_since(moved.max(task.since).max(view.chores.moved(volume)));
+        let still = now.saturating_since(moved.max(task.since).max(view.background_tasks.last_progress(volume)));
         let bound = if compares { REPAIR_STUCK_MS.1 } else { REPAIR_STUCK_MS.0 };
         if needy.contains_key(volume) && still >= ms(bound) {
             stuck.push(*volume);
@@ -578,7 +607,7 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
         let before = view.paused.get(&volume).map_or(Duration::ZERO, |(_, pause)| *pause);
         let pause = (before * 2).clamp(ms(REPAIR_PAUSE_MS.0), ms(REPAIR_PAUSE_MS.1));
         view.paused.insert(volume, (now + pause, pause));
-        view.chores.rest(volume, now);
+        view.background_tasks.back_off(volume, now);
         view.tasks.remove(&volume);
     }
     let alive: BTreeSet<NodeId> = view
@@ -599,7 +628,7 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
 ///   guest releases the volume, or a forced rollback takes it from the guest, before this function runs again.
 /// - The worker has released the volume, but work remains that it did not know about, such as a replica move that was
 ///   decided a moment ago.
-fn renew_tasks(state: &State, view: &mut View, now: Time) {
+fn renew_tasks(state: &State, view: &mut Observations, now: Time) {
     for (volume, task) in &mut view.tasks {
         let is_free = |known: &&Volume| known.holder.is_none() || known.is_evicted();
         let Some(known) = state.volumes().get(volume).filter(is_free) else {
@@ -607,24 +636,31 @@ fn renew_tasks(state: &State, view: &mut View, now: Time) {
         };
         let own = known.generation_floor.max(task.generation_seen.get() + 1);
         if known.generation.get() > own {
-            (task.generation_seen, task.over) = (known.generation, None);
+            (task.generation_seen, task.released_at) = (known.generation, None);
         } else if known.generation.get() == own {
-            let over = *task.over.get_or_insert(now);
-            if now.saturating_since(over) >= ms(UNEQUAL_REPLICAS_PAUSE_MS) || view.chores.is_wanted(volume) {
-                (task.generation_seen, task.since, task.over) = (known.generation, now, None);
+            let over = *task.released_at.get_or_insert(now);
+            if now.saturating_since(over) >= ms(UNEQUAL_REPLICAS_PAUSE_MS) || view.background_tasks.is_requested(volume)
+            {
+                (task.generation_seen, task.since, task.released_at) = (known.generation, now, None);
             }
         }
     }
 }
 
 /// Returns the nodes that can repair `volume`: those that are alive and serve one of its in-sync replicas.
-fn able_nodes(state: &State, view: &View, standings: &Standings, volume: VolumeId, now: Time) -> BTreeSet<NodeId> {
+fn eligible_nodes(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    volume: VolumeId,
+    now: Time,
+) -> BTreeSet<NodeId> {
     let in_sync = state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
     let nodes = in_sync
-        .filter(|device| standings.is_well(device))
+        .filter(|device| standings.is_up(device))
         .filter_map(|device| state.devices().get(device))
         .map(|device| device.node);
     nodes
-        .filter(|node| view.is_alive(*node, now) && view.heard_ms_ago(*node, now).is_some())
+        .filter(|node| view.is_alive(*node, now) && view.last_seen_ms_ago(*node, now).is_some())
         .collect()
 }

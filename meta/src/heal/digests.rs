@@ -10,14 +10,14 @@ use std::time::Duration;
 use cairn_proto::ids::{ClientId, Epoch, GroupId, Revision, VolumeId};
 use cairn_proto::time::Time;
 
-use super::view::{AttachmentReport, View};
+use super::observations::{AttachmentReport, Observations};
 use crate::limits::{COMMAND_SILENCE_MS, SWEEP_MAX};
 use crate::state::State;
 use crate::state::watchlist::Client;
 
 /// Compact summary that the leader stores for a healthy volume instead of the per-group details of its holder's report.
 #[derive(Clone, Debug)]
-pub(super) struct Healthy {
+pub(super) struct HealthySummary {
     epochs: Vec<Epoch>,
     revision: Revision,
     /// The reporting client and the report's hash, while that hash is included in the client's digest.
@@ -26,14 +26,14 @@ pub(super) struct Healthy {
 
 /// The leader's digest for one client: the sum of the hashes (marks) of its healthy volumes' reports.
 #[derive(Debug, Default)]
-pub(super) struct Sum {
+pub(super) struct ClientDigest {
     marks: u64,
     count: usize,
     /// Time at which the client last sent a matching digest.
     confirmed: Option<Time>,
 }
 
-impl Healthy {
+impl HealthySummary {
     /// Whether the holder of volume `id` is up to date, so that the leader has no update to send it.
     fn is_current(&self, id: VolumeId, state: &State) -> bool {
         let volume = state.volumes().get(&id);
@@ -41,15 +41,15 @@ impl Healthy {
             && state.groups_of(id).map(|(_, group)| &group.epoch).eq(&self.epochs)
             && !state
                 .groups_of(id)
-                .flat_map(|(_, group)| group.named())
+                .flat_map(|(_, group)| group.listed_devices())
                 .any(|device| state.is_rotating(device))
     }
 }
 
-impl View {
+impl Observations {
     /// Records a holder's `report` together with its hash `mark` and the `revision` of the holder's volume descriptor.
     /// If the volume is healthy and the holder is up to date, adds `mark` to the client's digest.
-    pub fn heard_marked(
+    pub fn record_marked_report(
         &mut self,
         id: VolumeId,
         report: AttachmentReport,
@@ -58,12 +58,12 @@ impl View {
         now: Time,
     ) {
         let epochs = report.groups.values().map(|group| group.epoch).collect();
-        let mut healthy = Healthy {
+        let mut healthy = HealthySummary {
             epochs,
             revision,
             mark: None,
         };
-        if self.heard_attachment(id, report, state, now)
+        if self.record_attachment(id, report, state, now)
             && mark != 0
             && !self.with_trouble.contains(&id)
             && healthy.is_current(id, state)
@@ -78,7 +78,7 @@ impl View {
 
     /// Records a client's `digest` of its healthy volumes, and returns the leader's own digest for that client (0 if it
     /// has none).
-    pub fn heard_digest(&mut self, principal: &str, client: ClientId, digest: u64, now: Time) -> u64 {
+    pub fn handle_digest(&mut self, principal: &str, client: ClientId, digest: u64, now: Time) -> u64 {
         let Some(sum) = self.sums.get_mut(&(client, principal.to_string())) else {
             return 0;
         };
@@ -92,11 +92,11 @@ impl View {
     pub(super) fn reported_at(&self, id: VolumeId) -> Option<Time> {
         let known = self.attachments.get(&id)?;
         let mark = known.healthy.as_ref().and_then(|healthy| healthy.mark.as_ref());
-        Some(known.heard).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
+        Some(known.last_seen).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
     }
 
     /// Returns the epoch at which the last report showed group `id` as healthy. `None` unless that report is stored as
-    /// a `Healthy` summary.
+    /// a `HealthySummary` summary.
     pub(super) fn healthy_in(&self, id: GroupId) -> Option<Epoch> {
         let healthy = self.attachments.get(&id.volume)?.healthy.as_ref()?;
         healthy.epochs.get(usize::from(id.index.0)).copied()
@@ -113,7 +113,7 @@ impl View {
         };
         let sum = self.sums.get_mut(&client).expect("the mark was added");
         (sum.marks, sum.count) = (sum.marks.wrapping_sub(mark), sum.count - 1);
-        known.heard = known.heard.max(sum.confirmed.unwrap_or_default());
+        known.last_seen = known.last_seen.max(sum.confirmed.unwrap_or_default());
         if sum.count == 0 {
             self.sums.remove(&client);
         }

@@ -8,14 +8,14 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
-use super::balance::{Traffic, misfit};
-use super::condition::{Conditions, GroupCondition, Repair, RepairState};
-use super::decide::{HealSettings, Queue, Standings, Want, replicas_within_reach, why_lost};
-use super::moves::{usable, whole_groups};
-use super::view::View;
+use super::balance::{ActiveMoves, misplaced_device};
+use super::condition::{GroupCondition, HealthEvaluator, Repair, RepairState};
+use super::decide::{AvailabilityMap, ChangeQueue, HealSettings, MembershipChange, loss_reason, reachable_replicas};
+use super::moves::{healthy_groups, usable};
+use super::observations::Observations;
 use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
 use crate::state::model::State;
-use crate::state::placement::{Obstacle, Obstacles, Spares};
+use crate::state::placement::{Obstacle, Obstacles, SpareSelector};
 use crate::state::space::Fullness;
 
 /// Explanation for one replica that is unhealthy or misplaced.
@@ -25,11 +25,11 @@ pub(crate) struct Explanation {
     pub(crate) device: DeviceId,
     /// Number of reachable in-sync replicas in the group.
     pub(crate) reachable: usize,
-    pub(crate) why: Why,
+    pub(crate) diagnosis: Diagnosis,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Why {
+pub(crate) struct Diagnosis {
     /// Stable machine-readable code for the reason, such as `queued` or `no-place`.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
@@ -37,27 +37,27 @@ pub(crate) struct Why {
     pub(crate) obstacles: Obstacles,
 }
 
-fn why(reason: &'static str, message: impl Into<String>) -> Why {
+fn diagnosis(reason: &'static str, message: impl Into<String>) -> Diagnosis {
     let message = message.into();
-    Why {
+    Diagnosis {
         reason,
         message,
-        ..Why::default()
+        ..Diagnosis::default()
     }
 }
 
-impl Why {
-    fn advise(mut self, advice: impl Into<String>) -> Why {
+impl Diagnosis {
+    fn advise(mut self, advice: impl Into<String>) -> Diagnosis {
         self.advice = Some(advice.into());
         self
     }
 }
 
 /// The kind of problem that a replica has.
-enum Case {
+enum ReplicaProblem {
     Repair(Repair),
     Drained,
-    Misfit,
+    Misplaced,
     /// The holder is still comparing the group's replicas. The value is the progress in percent.
     Uncompared(u8),
     Damaged,
@@ -65,26 +65,26 @@ enum Case {
 
 struct Explainer<'a> {
     state: &'a State,
-    view: &'a View,
-    standings: &'a Standings,
+    observations: &'a Observations,
+    availability: &'a AvailabilityMap,
     now: Time,
-    spares: Spares<'a>,
-    queue: Queue<'a>,
+    spares: SpareSelector<'a>,
+    queue: ChangeQueue<'a>,
     /// Number of candidate devices evaluated so far. Bounded by `EXPLAIN_LOOKS_MAX`.
-    looks: usize,
+    candidates_checked: usize,
 }
 
 /// Explains the unhealthy replicas of the volume `only`, or of all visible volumes, most urgent first. Also returns
 /// whether the list may be incomplete.
 pub(crate) fn explain(
     state: &State,
-    view: &View,
+    view: &Observations,
     now: Time,
     only: Option<VolumeId>,
     is_visible: impl Fn(VolumeId) -> bool,
 ) -> (Vec<Explanation>, bool) {
-    let mut conditions = Conditions::new(state, view, now, &HealSettings::of(state));
-    let (totals, unwell) = conditions.survey();
+    let mut conditions = HealthEvaluator::new(state, view, now, &HealSettings::of(state));
+    let (totals, unhealthy) = conditions.survey();
     let drained = state
         .devices()
         .keys()
@@ -92,9 +92,9 @@ pub(crate) fn explain(
         .flat_map(|id| state.groups_on(id));
     let to_move = drained
         .take(UNHEALTHY_MAX + 1)
-        .chain(&view.balancing.misfits.known)
+        .chain(&view.balancing.misplaced.known)
         .map(|id| id.volume);
-    let volumes = BTreeSet::from_iter(unwell.iter().map(|it| it.volume).chain(to_move).chain(only));
+    let volumes = BTreeSet::from_iter(unhealthy.iter().map(|it| it.volume).chain(to_move).chain(only));
     let mut cases = Vec::new();
     for id in volumes
         .iter()
@@ -114,59 +114,67 @@ pub(crate) fn explain(
             );
         }
         if let Some((id, device)) = damaged_replica(state, view, *id) {
-            cases.push((false, volume.fewest_replicas(), id, device, Case::Damaged));
+            cases.push((false, volume.fewest_replicas(), id, device, ReplicaProblem::Damaged));
         }
     }
     cases.sort_by_key(|(is_safe, reachable, id, ..)| (*is_safe, *reachable, *id));
     let groups = volumes
         .iter()
         .flat_map(|&volume| state.groups_of(volume).map(move |(index, _)| GroupId { volume, index }));
-    let groups = BTreeSet::from_iter(groups.chain(state.groups_under_way().iter().copied()));
+    let groups = BTreeSet::from_iter(groups.chain(state.groups_in_transition().iter().copied()));
     let mut explainer = Explainer {
         state,
-        view,
-        standings: &conditions.standings,
+        observations: view,
+        availability: &conditions.availability,
         now,
         spares: usable(state, view, now),
-        queue: Queue::new(state, view, &conditions.standings, &groups),
-        looks: 0,
+        queue: ChangeQueue::new(state, view, &conditions.availability, &groups),
+        candidates_checked: 0,
     };
     let mut found = Vec::new();
     for (_, reachable, group, device, case) in cases {
-        if found.len() >= UNHEALTHY_MAX || explainer.looks >= EXPLAIN_LOOKS_MAX {
+        if found.len() >= UNHEALTHY_MAX || explainer.candidates_checked >= EXPLAIN_LOOKS_MAX {
             return (found, true);
         }
-        let why = explainer.why(group, device, &case);
+        let why = explainer.diagnose(group, device, &case);
         found.push(Explanation {
             group,
             device,
             reachable,
-            why,
+            diagnosis: why,
         });
     }
-    (found, only.is_none() && totals.unwell_volumes > unwell.len() as u64)
+    (
+        found,
+        only.is_none() && totals.unhealthy_volumes > unhealthy.len() as u64,
+    )
 }
 
-fn cases_of(state: &State, id: GroupId, condition: &GroupCondition, repairs: &[Repair]) -> BTreeMap<DeviceId, Case> {
+fn cases_of(
+    state: &State,
+    id: GroupId,
+    condition: &GroupCondition,
+    repairs: &[Repair],
+) -> BTreeMap<DeviceId, ReplicaProblem> {
     let group = &state.groups()[&id];
     let mut cases = BTreeMap::from_iter(
         condition
             .compared_percent
-            .map(|it| (group.in_sync[0], Case::Uncompared(it))),
+            .map(|it| (group.in_sync[0], ReplicaProblem::Uncompared(it))),
     );
-    cases.extend(misfit(state, id).map(|device| (device, Case::Misfit)));
+    cases.extend(misplaced_device(state, id).map(|device| (device, ReplicaProblem::Misplaced)));
     cases.extend(
         group
             .in_sync
             .iter()
             .filter(|it| state.is_draining(it))
-            .map(|it| (*it, Case::Drained)),
+            .map(|it| (*it, ReplicaProblem::Drained)),
     );
     cases.extend(
         repairs
             .iter()
             .filter(|it| it.index == id.index)
-            .map(|it| (it.device, Case::Repair(*it))),
+            .map(|it| (it.device, ReplicaProblem::Repair(*it))),
     );
     // A move is explained once, under its target replica.
     cases.retain(|device, _| group.moving.as_ref().is_none_or(|moving| moving.from != *device));
@@ -175,54 +183,56 @@ fn cases_of(state: &State, id: GroupId, condition: &GroupCondition, repairs: &[R
 
 /// Returns a replica of `volume` on a node that has reported damage in it. Nodes do not report the group, so this picks
 /// the first match.
-fn damaged_replica(state: &State, view: &View, volume: VolumeId) -> Option<(GroupId, DeviceId)> {
+fn damaged_replica(state: &State, view: &Observations, volume: VolumeId) -> Option<(GroupId, DeviceId)> {
     let (node, _) = view.damaged().find(|(_, volumes)| volumes.contains(&volume))?;
     state.groups_of(volume).find_map(|(index, group)| {
-        let device = group.named().find(|it| state.devices()[*it].node == node)?;
+        let device = group.listed_devices().find(|it| state.devices()[*it].node == node)?;
         Some((GroupId { volume, index }, *device))
     })
 }
 
 impl Explainer<'_> {
-    fn why(&mut self, id: GroupId, device: DeviceId, case: &Case) -> Why {
+    fn diagnose(&mut self, id: GroupId, device: DeviceId, case: &ReplicaProblem) -> Diagnosis {
         let state = self.state;
-        if replicas_within_reach(&state.volumes()[&id.volume], &state.groups()[&id], self.standings).is_none() {
-            return why(
+        if reachable_replicas(&state.volumes()[&id.volume], &state.groups()[&id], self.availability).is_none() {
+            return diagnosis(
                 "too-few-replicas",
                 "too few replicas are within reach to know the newest data",
             )
             .advise("Bring back the nodes and devices that `cairn status` names");
         }
         match case {
-            Case::Repair(repair) => self.in_queue(id, device).unwrap_or_else(|| self.of_repair(id, repair)),
-            Case::Drained => {
-                let turn = why(
+            ReplicaProblem::Repair(repair) => self
+                .explain_queued(id, device)
+                .unwrap_or_else(|| self.explain_repair(id, repair)),
+            ReplicaProblem::Drained => {
+                let turn = diagnosis(
                     "queued",
                     format!("it waits for its turn: drains move {DRAINS_MAX} replicas at once"),
                 );
-                self.of_move(id, device, "its device is drained", turn)
+                self.explain_move(id, device, "its device is drained", turn)
             }
-            Case::Misfit => {
-                let turn = match Traffic::new(state, self.standings).has_repairs {
+            ReplicaProblem::Misplaced => {
+                let turn = match ActiveMoves::new(state, self.availability).has_repairs {
                     _ if state.settings().balance_paused => {
-                        why("paused", "balancing is paused").advise("Run `cairn balance resume`")
+                        diagnosis("paused", "balancing is paused").advise("Run `cairn balance resume`")
                     }
-                    true => why("queued", "it waits for repairs and drains"),
-                    false => why("queued", "it waits for its turn"),
+                    true => diagnosis("queued", "it waits for repairs and drains"),
+                    false => diagnosis("queued", "it waits for its turn"),
                 };
-                self.of_move(
+                self.explain_move(
                     id,
                     device,
                     "its device does not fit the volume's medium or profile",
                     turn,
                 )
             }
-            Case::Uncompared(percent) => why(
+            ReplicaProblem::Uncompared(percent) => diagnosis(
                 "comparing",
                 format!("its client compares the replicas ({percent} % done)"),
             ),
-            Case::Damaged => self.without_client(id.volume).unwrap_or_else(|| {
-                why(
+            ReplicaProblem::Damaged => self.explain_no_client(id.volume).unwrap_or_else(|| {
+                diagnosis(
                     "damaged",
                     "its node has damaged blocks of the volume, which the client repairs from other replicas",
                 )
@@ -232,50 +242,56 @@ impl Explainer<'_> {
 
     /// Explains the replica's position in the healing queue. Returns `None` unless healing wants to remove `device`
     /// from group `id`.
-    fn in_queue(&mut self, id: GroupId, device: DeviceId) -> Option<Why> {
-        let place = self.queue.wanted.iter().position(|(_, group, ..)| *group == id)?;
-        let (.., group, want) = &self.queue.wanted[place];
-        let cause = why_lost(self.state, self.view, self.standings, group, &device, self.now);
+    fn explain_queued(&mut self, id: GroupId, device: DeviceId) -> Option<Diagnosis> {
+        let place = self.queue.pending.iter().position(|(_, group, ..)| *group == id)?;
+        let (.., group, want) = &self.queue.pending[place];
+        let cause = loss_reason(
+            self.state,
+            self.observations,
+            self.availability,
+            group,
+            &device,
+            self.now,
+        );
         match *want {
-            Want::Release(member) if member == device => {
-                Some(why("surplus", "the group does not need it, and releases it"))
+            MembershipChange::Remove(member) if member == device => {
+                Some(diagnosis("surplus", "the group does not need it, and releases it"))
             }
-            Want::Spare(member) | Want::Move(member) if member == device => {
+            MembershipChange::Replace(member) | MembershipChange::Move(member) if member == device => {
                 let turn = format!(
                     "it is number {} in the queue for another device. {} rebuilds run, of at most {}, and \
                      {} on one device",
                     place + 1,
-                    self.queue.under_way,
+                    self.queue.in_progress,
                     REBUILDS_MAX.0,
                     REBUILDS_MAX.1
                 );
-                Some(self.of_search(id, device, &cause, why("queued", turn)))
+                Some(self.explain_search(id, device, &cause, diagnosis("queued", turn)))
             }
             _ => None,
         }
     }
 
-    fn of_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Why) -> Why {
-        match whole_groups(self.state, self.standings, [&id]).next() {
-            Some(_) => self.of_search(id, device, cause, turn),
-            None => why("queued", format!("{cause}; another replica of its group comes first")),
+    fn explain_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
+        match healthy_groups(self.state, self.availability, [&id]).next() {
+            Some(_) => self.explain_search(id, device, cause, turn),
+            None => diagnosis("queued", format!("{cause}; another replica of its group comes first")),
         }
     }
 
     /// Explains a replica that needs another device. Uses `turn` as the explanation if a suitable device exists, and
     /// otherwise lists the obstacles.
-    fn of_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Why) -> Why {
-        self.looks += self.state.devices().len();
+    fn explain_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
+        self.candidates_checked += self.state.devices().len();
         let vacancy = self.spares.vacancy(id, device);
-        let (obstacles, examples) = self.spares.obstacles(&vacancy, |it| self.queue.has_turn(it));
+        let (obstacles, examples) = self.spares.obstacles(&vacancy, |it| self.queue.has_free_slot(it));
         let found = match obstacles.fitting > 0 || examples.contains_key(&Obstacle::Busy) {
             true => turn,
-            false => {
-                why("no-place", format!("no device can take the replica: {obstacles}")).advise(self.cure(id, &examples))
-            }
+            false => diagnosis("no-place", format!("no device can take the replica: {obstacles}"))
+                .advise(self.suggest_remedy(id, &examples)),
         };
         let message = format!("{cause}; {}", found.message);
-        Why {
+        Diagnosis {
             message,
             obstacles,
             ..found
@@ -284,7 +300,7 @@ impl Explainer<'_> {
 
     /// Suggests how the operator can provide a device for a replica of group `id`. Uses the last obstacle in
     /// `examples`, whose device is closest to being eligible.
-    fn cure(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
+    fn suggest_remedy(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
         let state = self.state;
         let medium = state.medium_of(id.volume);
         let other_way = examples.last_key_value().and_then(|(obstacle, id)| {
@@ -295,7 +311,7 @@ impl Explainer<'_> {
                 Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
                 Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
                 Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),
-                Obstacle::Down => format!("bring back {}", state.device_message(id)),
+                Obstacle::Down => format!("bring back {}", state.describe_device(id)),
                 Obstacle::Full | Obstacle::NoRoom => "delete what is not needed".to_string(),
                 Obstacle::Labels => {
                     format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
@@ -314,29 +330,31 @@ impl Explainer<'_> {
         )
     }
 
-    fn of_repair(&self, id: GroupId, repair: &Repair) -> Why {
+    fn explain_repair(&self, id: GroupId, repair: &Repair) -> Diagnosis {
         let state = self.state;
         let device = &repair.device;
         match (repair.state, repair.remaining_ms) {
             (RepairState::AwaitingReturn, None) => {
-                why("maintenance", "its node is in maintenance, so nothing is rebuilt")
+                diagnosis("maintenance", "its node is in maintenance, so nothing is rebuilt")
             }
-            (RepairState::AwaitingReturn, Some(ms)) => why(
+            (RepairState::AwaitingReturn, Some(ms)) => diagnosis(
                 "device-down",
                 format!(
                     "its device is down. Cairn waits {} s more before it looks for another",
                     ms / 1000
                 ),
             )
-            .advise(format!("Bring back {}", state.device_message(device))),
-            _ if self.standings.is_well(device) && state.devices()[device].fullness() == Fullness::Full => {
-                why("device-full", "its device is full").advise("Add a device, or delete what is not needed")
+            .advise(format!("Bring back {}", state.describe_device(device))),
+            _ if self.availability.is_up(device) && state.devices()[device].fullness() == Fullness::Full => {
+                diagnosis("device-full", "its device is full").advise("Add a device, or delete what is not needed")
             }
-            (RepairState::Comparing | RepairState::Copying, _) => why("copying", self.pace(id, repair)),
-            _ => self.without_client(id.volume).unwrap_or_else(|| {
-                why(
+            (RepairState::Comparing | RepairState::Copying, _) => {
+                diagnosis("copying", self.describe_progress(id, repair))
+            }
+            _ => self.explain_no_client(id.volume).unwrap_or_else(|| {
+                diagnosis(
                     "awaits-client",
-                    match self.standings.is_lost(device) {
+                    match self.availability.is_lost(device) {
                         true => "its device is lost. The volume's client ejects it, and then it gets another device",
                         false => {
                             "the volume's client fills it when it has reached the device. \
@@ -348,10 +366,10 @@ impl Explainer<'_> {
         }
     }
 
-    fn pace(&self, id: GroupId, repair: &Repair) -> String {
+    fn describe_progress(&self, id: GroupId, repair: &Repair) -> String {
         let copied = ByteSize(repair.copied_blocks.saturating_mul(BLOCK_BYTES as u64));
         let size = self
-            .view
+            .observations
             .usage
             .of_group(id)
             .filter(|_| repair.rebuild)
@@ -370,8 +388,8 @@ impl Explainer<'_> {
 
     /// Explains why no client is repairing volume `id`; only a client copies data. Returns `None` if a client or repair
     /// worker is active.
-    fn without_client(&self, id: VolumeId) -> Option<Why> {
-        let view = self.view;
+    fn explain_no_client(&self, id: VolumeId) -> Option<Diagnosis> {
+        let view = self.observations;
         let now = self.now;
         let volume = &self.state.volumes()[&id];
         if let Some((until, _)) = view
@@ -382,7 +400,8 @@ impl Explainer<'_> {
             let seconds = until.saturating_since(now).as_secs();
             let message = format!("the last repair worker made no progress. The next one comes in {seconds} s");
             return Some(
-                why("repair-worker-paused", message).advise("Check the network between the nodes, and their logs"),
+                diagnosis("repair-worker-paused", message)
+                    .advise("Check the network between the nodes, and their logs"),
             );
         }
         let worker = view.tasks.get(&id).and_then(|task| self.state.node(task.node).ok());
@@ -392,6 +411,6 @@ impl Explainer<'_> {
             (Some(_), None) => "its client does not answer. A repair worker takes over after a minute".to_string(),
             (None, None) => format!("the volume waits for a repair worker. A node runs {REPAIRS_PER_NODE_MAX} at once"),
         };
-        Some(why("awaits-repair-worker", message))
+        Some(diagnosis("awaits-repair-worker", message))
     }
 }

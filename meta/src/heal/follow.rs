@@ -1,10 +1,10 @@
-//! Keeps the leader's in-memory `View` consistent with the replicated state. Works on the differences between two
+//! Keeps the leader's in-memory `Observations` consistent with the replicated state. Works on the differences between two
 //! copies of the state, so the cost depends on the changes and not on the cluster's size.
 
 use cairn_proto::ids::{DeviceId, GuestTurn, VolumeId};
 use cairn_proto::time::Time;
 
-use super::view::View;
+use super::observations::Observations;
 use crate::state::model::{State, Volume};
 
 /// Returns the fields that identify the volume's current attachment. When they change, the timeout for a dead holder
@@ -28,7 +28,7 @@ fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
         .then(|| (guests.turn, guests.guest.is_some(), volume.is_guest_held()))
 }
 
-impl View {
+impl Observations {
     /// Updates the view from the changes to `state` since the last call. Records the time of new grants, and drops
     /// reports of older attachments and entries for volumes, devices and nodes that no longer exist.
     pub(crate) fn follow(&mut self, state: &State, now: Time) {
@@ -54,14 +54,15 @@ impl View {
         }
         for (id, old, new) in state.groups().changes_since(old.groups()) {
             self.recheck_mark(id.volume, state);
-            let has_left = |device: &&DeviceId| new.is_none_or(|new| new.named().all(|named| named != *device));
-            for device in old.into_iter().flat_map(|old| old.named()).filter(has_left) {
-                *self.dismissals.entry(*device).or_default() += 1;
+            let has_left =
+                |device: &&DeviceId| new.is_none_or(|new| new.listed_devices().all(|named| named != *device));
+            for device in old.into_iter().flat_map(|old| old.listed_devices()).filter(has_left) {
+                *self.removal_counts.entry(*device).or_default() += 1;
             }
         }
         self.follow_devices(&old, state);
         self.follow_late(state, now);
-        if state.checks_itself() {
+        if state.self_checks_enabled() {
             self.check_marks(state);
             for (id, known) in &self.attachments {
                 assert_eq!(
@@ -96,7 +97,7 @@ impl View {
             if new.is_none() {
                 self.devices.remove(id);
                 self.left.remove(id);
-                self.dismissals.remove(id);
+                self.removal_counts.remove(id);
             } else if old.map(|it| &it.principal) != new.map(|it| &it.principal) {
                 rekeyed.push(id);
             }
@@ -115,9 +116,9 @@ impl View {
             .filter(|(.., new)| new.is_none())
         {
             self.nodes.remove(id);
-            self.goodbyes.remove(id);
+            self.shutdowns.remove(id);
             self.held.remove(id);
-            self.heard_damaged(*id, [], state);
+            self.record_damaged(*id, [], state);
         }
     }
 
@@ -144,7 +145,7 @@ impl View {
     }
 
     /// Returns how many times `device` has been removed from a group. After each removal it may have a replica to drop.
-    pub(crate) fn dismissals(&self, device: &DeviceId) -> u64 {
-        self.dismissals.get(device).copied().unwrap_or(0)
+    pub(crate) fn removal_count(&self, device: &DeviceId) -> u64 {
+        self.removal_counts.get(device).copied().unwrap_or(0)
     }
 }

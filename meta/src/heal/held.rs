@@ -15,7 +15,7 @@ use cairn_proto::message::Holder;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::view::View;
+use super::observations::Observations;
 use crate::limits::{HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS};
 use crate::state::State;
 
@@ -25,9 +25,9 @@ pub(super) struct HeldList {
     /// The attachments (volume and generation), sorted for binary search.
     held: Vec<Holder>,
     digest: u64,
-    heard: Time,
+    last_seen: Time,
     /// Time at which a heartbeat's digest last differed from the digest of this copy.
-    doubted: Option<Time>,
+    mismatch_at: Option<Time>,
 }
 
 impl HeldList {
@@ -54,51 +54,52 @@ impl HeldList {
     }
 }
 
-fn sorted(told: &[HeldVolume]) -> Vec<Holder> {
+fn sorted(reported: &[HeldVolume]) -> Vec<Holder> {
     let known = |it: &HeldVolume| {
         Some(Holder {
             volume: VolumeId(it.volume_id),
             generation: Generation::new(it.generation)?,
         })
     };
-    let mut holders = Vec::from_iter(told.iter().filter_map(known));
+    let mut holders = Vec::from_iter(reported.iter().filter_map(known));
     holders.sort_unstable();
     holders
 }
 
-impl View {
+impl Observations {
     /// Applies a heartbeat's `changes` to the leader's copy of the node's live attachments. Returns the digest of that
     /// copy for the response.
-    pub fn heard_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
+    pub fn record_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
         let list = self.held.entry(node).or_default();
         if list.digest != changes.digest && [0, list.digest].contains(&changes.base) {
             // Devices of one node may know different generations of a volume.
-            let len_max = 2 * (state.volumes().len() + state.found().len()) + HELD_VOLUMES_MAX;
+            let len_max = 2 * (state.volumes().len() + state.discovered().len()) + HELD_VOLUMES_MAX;
             for gone in list.apply(changes, len_max) {
                 if state.generation_of(gone.volume) == Some(gone.generation) {
-                    let last = (gone.generation, list.heard);
+                    let last = (gone.generation, list.last_seen);
                     let known = self.held_until.entry(gone.volume).or_insert(last);
                     *known = last.max(*known);
                 }
             }
         }
-        list.heard = now;
+        list.last_seen = now;
         if list.digest != changes.digest && !self.planted.is(Planted::DigestUnchecked) {
-            list.doubted = Some(now);
+            list.mismatch_at = Some(now);
         }
         list.digest
     }
 
     /// Whether a digest from `node` failed to match within the last `within_ms`, so that the node may have had an
     /// attachment unknown to this leader.
-    pub(super) fn doubts(&self, node: NodeId, within_ms: u64, now: Time) -> bool {
-        let doubted = self.held.get(&node).and_then(|list| list.doubted);
+    pub(super) fn has_recent_mismatch(&self, node: NodeId, within_ms: u64, now: Time) -> bool {
+        let doubted = self.held.get(&node).and_then(|list| list.mismatch_at);
         doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(within_ms))
     }
 
     /// Whether this leader is certain that `node` has no live connection for the attachment `holder`.
     pub fn rules_out(&self, node: NodeId, holder: &Holder, now: Time) -> bool {
-        !self.doubts(node, HOLDER_SILENCE_MS, now) && !self.held.get(&node).is_some_and(|list| list.has(holder))
+        !self.has_recent_mismatch(node, HOLDER_SILENCE_MS, now)
+            && !self.held.get(&node).is_some_and(|list| list.has(holder))
     }
 
     /// Whether any node of `volume` had a live connection from the holder of its latest generation within the last
@@ -108,12 +109,19 @@ impl View {
             return false;
         };
         let is_recent = |at| now.saturating_since(at) < Duration::from_millis(within_ms);
-        let served = state.groups_of(volume).flat_map(|(_, group)| group.named()).copied();
-        let found = state.found().get(&volume).into_iter().flat_map(|found| found.named());
+        let served = state
+            .groups_of(volume)
+            .flat_map(|(_, group)| group.listed_devices())
+            .copied();
+        let found = state
+            .discovered()
+            .get(&volume)
+            .into_iter()
+            .flat_map(|found| found.listed_devices());
         let mut lists = served
             .chain(found)
             .filter_map(|id| self.held.get(&state.devices().get(&id)?.node));
-        lists.any(|list| is_recent(list.heard) && list.has(&Holder { volume, generation }))
+        lists.any(|list| is_recent(list.last_seen) && list.has(&Holder { volume, generation }))
             || self
                 .held_until
                 .get(&volume)

@@ -13,11 +13,11 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, NodeId, Version, VolumeId};
 use cairn_proto::limits::MARKS_MAX;
-use cairn_proto::marks::{Digest, Mark, Walk};
+use cairn_proto::marks::{Digest, DigestRange, Mark};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::view::View;
+use super::observations::Observations;
 use crate::limits::{
     CONFIRMING_GROUPS_PER_NODE, CONFIRMING_MS, MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX, NODE_HEARTBEAT_MS,
     NODE_SILENCE_MS, SWEEP_MAX,
@@ -30,8 +30,8 @@ const WANTED: Duration = Duration::from_millis(MARK_WANTED_MS);
 /// The leader's pending queries to devices about frozen snapshots. Has a few entries for each replica of a group that
 /// awaits a snapshot confirmation or an admission.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
-    questions: BTreeMap<Key, Question>,
+pub(super) struct MarkQueries {
+    queries: BTreeMap<Key, MarkQuery>,
     admissions: BTreeMap<GroupId, BTreeMap<DeviceId, Admission>>,
     sweep_at: Time,
     /// Volumes whose devices are being queried about unconfirmed snapshots, with the deadline for each.
@@ -40,51 +40,51 @@ pub(super) struct Marks {
     confirming_from: VolumeId,
 }
 
-type Key = (DeviceId, GroupId, Option<Walk>);
+type Key = (DeviceId, GroupId, Option<DigestRange>);
 
 #[derive(Debug, Default)]
-struct Question {
-    wanted: Time,
-    sent: Time,
+struct MarkQuery {
+    needed_at: Time,
+    sent_at: Time,
     /// Time at which a caller began to wait for the query, or its response last changed.
-    moved: Time,
+    progress_at: Time,
     /// Whether a caller is waiting for the response, in which case the node is told to send heartbeats faster.
     is_awaited: bool,
     expected: Option<Digest>,
-    answer: Option<Mark>,
+    response: Option<Mark>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Admission {
     since: Time,
-    wanted: Time,
+    needed_at: Time,
     /// Version range over which the replicas compute digests. Stays fixed while new snapshots are taken, which could
     /// otherwise outrun every scan.
-    walk: Option<Walk>,
+    walk: Option<DigestRange>,
     /// Whether a warning about differing digests has already been logged.
     is_logged: bool,
 }
 
-impl Marks {
-    fn ask(&mut self, key: Key, now: Time) -> &mut Question {
-        let question = self.questions.entry(key).or_default();
-        if !std::mem::replace(&mut question.is_awaited, true) {
-            question.moved = now;
+impl MarkQueries {
+    fn query(&mut self, key: Key, now: Time) -> &mut MarkQuery {
+        let query = self.queries.entry(key).or_default();
+        if !std::mem::replace(&mut query.is_awaited, true) {
+            query.progress_at = now;
         }
-        question.wanted = now;
-        question
+        query.needed_at = now;
+        query
     }
 
     fn frozen(&mut self, device: DeviceId, group: GroupId, now: Time) -> Option<Version> {
-        Some(self.ask((device, group, None), now).answer?.frozen)
+        Some(self.query((device, group, None), now).response?.frozen)
     }
 
     fn sweep(&mut self, now: Time) {
         if self.sweep_at <= now {
             self.sweep_at = now + WANTED / 4;
-            self.questions.retain(|_, it| now < it.wanted + WANTED);
+            self.queries.retain(|_, it| now < it.needed_at + WANTED);
             self.admissions.retain(|_, joiners| {
-                joiners.retain(|_, it| now < it.wanted + WANTED);
+                joiners.retain(|_, it| now < it.needed_at + WANTED);
                 !joiners.is_empty()
             });
         }
@@ -101,7 +101,7 @@ fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
     })
 }
 
-impl View {
+impl Observations {
     /// Returns the highest snapshot cut up to which a write quorum of every group of volume `id` has reported being
     /// frozen (rule T2).
     pub fn frozen_cut(&self, state: &State, id: VolumeId) -> Version {
@@ -112,17 +112,17 @@ impl View {
             usize::from(volume.write_quorum)
         };
         let cuts = state.groups_of(id).map(|(index, group)| {
-            let answer = |device| {
+            let response = |device| {
                 self.marks
-                    .questions
+                    .queries
                     .get(&(device, GroupId { volume: id, index }, None))?
-                    .answer
+                    .response
             };
             let mut cuts = Vec::from_iter(
                 group
                     .in_sync
                     .iter()
-                    .map(|it| answer(*it).map_or(Version::ZERO, |it| it.frozen)),
+                    .map(|it| response(*it).map_or(Version::ZERO, |it| it.frozen)),
             );
             cuts.sort_unstable();
             cuts.get(cuts.len().saturating_sub(quorum)).copied().unwrap_or_default()
@@ -131,14 +131,14 @@ impl View {
     }
 
     /// Records that a caller is waiting for the devices to confirm a snapshot of volume `id`, and starts querying them.
-    pub fn want_frozen(&mut self, state: &State, id: VolumeId, now: Time) {
+    pub fn request_frozen(&mut self, state: &State, id: VolumeId, now: Time) {
         for key in members_of(state, id) {
-            self.marks.ask(key, now);
+            self.marks.query(key, now);
         }
         self.marks
             .confirming
             .insert(id, now + Duration::from_millis(CONFIRMING_MS));
-        self.heard_reader(state, id, now);
+        self.record_reader(state, id, now);
     }
 
     /// Queries the devices about unconfirmed snapshots, a few volumes at a time. Returns a command that records new
@@ -157,7 +157,7 @@ impl View {
             }
             marks.confirming.entry(*id).or_insert_with(|| {
                 groups += groups_of(id);
-                members_of(state, *id).for_each(|key| marks.questions.entry(key).or_default().wanted = now);
+                members_of(state, *id).for_each(|key| marks.queries.entry(key).or_default().needed_at = now);
                 now + Duration::from_millis(CONFIRMING_MS)
             });
         }
@@ -204,22 +204,22 @@ impl View {
                     format!("group {id} has no epoch {} yet: try again", change.epoch),
                 ));
             }
-            let mut are_whole = true;
+            let mut are_synced = true;
             for joiner in group.joining.iter().filter(|device| change.in_sync.contains(device)) {
                 let new = Admission {
                     since: now,
-                    wanted: now,
+                    needed_at: now,
                     walk: None,
                     is_logged: false,
                 };
                 let known = self.marks.admissions.get(&id).and_then(|joiners| joiners.get(joiner));
                 let admission = Admission {
-                    wanted: now,
+                    needed_at: now,
                     ..known.copied().unwrap_or(new)
                 };
-                are_whole &= self.go_on_admitting(state, (id, *joiner), admission, now);
+                are_synced &= self.advance_admission(state, (id, *joiner), admission, now);
             }
-            if !are_whole && !self.planted.is(Planted::AdmittedUnconfirmed) {
+            if !are_synced && !self.planted.is(Planted::AdmittedUnconfirmed) {
                 (change.in_sync, change.joining) = (group.in_sync.clone(), group.joining.clone());
             }
         }
@@ -228,7 +228,7 @@ impl View {
 
     /// Advances the admission check of `joiner`. Returns whether it has every snapshot that was frozen on a member when
     /// the admission began.
-    fn go_on_admitting(
+    fn advance_admission(
         &mut self,
         state: &State,
         (id, joiner): (GroupId, DeviceId),
@@ -239,18 +239,18 @@ impl View {
             .groups()
             .get(&id)
             .is_some_and(|group| group.joining.contains(&joiner));
-        let is_whole = is_joining && self.judge_joiner(state, (id, joiner), &mut admission, now) == Some(true);
+        let is_synced = is_joining && self.verify_joiner(state, (id, joiner), &mut admission, now) == Some(true);
         let joiners = self.marks.admissions.entry(id).or_default();
         match is_joining {
             true => joiners.insert(joiner, admission),
             false => joiners.remove(&joiner),
         };
-        is_whole
+        is_synced
     }
 
     /// Queries the devices and decides whether `joiner` has the same frozen snapshots as the members. Returns `None`
     /// while a response is missing.
-    fn judge_joiner(
+    fn verify_joiner(
         &mut self,
         state: &State,
         (id, joiner): (GroupId, DeviceId),
@@ -280,22 +280,22 @@ impl View {
         admission
             .walk
             .take_if(|walk| walk.cut > cut || walk.above > above || history.table.cut_up_to(walk.cut) != walk.cut);
-        let walk = *admission.walk.get_or_insert(Walk { above, cut });
+        let walk = *admission.walk.get_or_insert(DigestRange { above, cut });
         if walk.cut <= walk.above {
             return Some(true);
         }
-        let answers = members
+        let responses = members
             .iter()
-            .filter_map(|member| self.marks.ask((*member, id, Some(walk)), now).answer);
+            .filter_map(|member| self.marks.query((*member, id, Some(walk)), now).response);
         let digests = Vec::from_iter(
-            answers
-                .filter(|answer| answer.frozen >= walk.cut)
-                .filter_map(|answer| answer.digest),
+            responses
+                .filter(|response| response.frozen >= walk.cut)
+                .filter_map(|response| response.digest),
         );
-        let question = self.marks.ask((joiner, id, Some(walk)), now);
-        let answer = question.answer?;
-        question.expected = Some(answer.digest?).filter(|digest| digests.contains(digest));
-        let differs = question.expected.is_none() && !digests.is_empty() && now >= question.moved + WANTED;
+        let query = self.marks.query((joiner, id, Some(walk)), now);
+        let response = query.response?;
+        query.expected = Some(response.digest?).filter(|digest| digests.contains(digest));
+        let differs = query.expected.is_none() && !digests.is_empty() && now >= query.progress_at + WANTED;
         if differs && !std::mem::replace(&mut admission.is_logged, true) {
             let client = state.volumes()[&id.volume]
                 .holder
@@ -303,39 +303,39 @@ impl View {
                 .map(|holder| holder.principal.as_str());
             tracing::warn!(group = %id, device = %joiner, client, "a new replica differs from the snapshots: check the client");
         }
-        Some(question.expected.is_some() && answer.frozen >= walk.cut)
+        Some(query.expected.is_some() && response.frozen >= walk.cut)
     }
 
     /// Records a node's responses to queries about frozen snapshots. Returns the next queries for the node, and the
     /// interval in milliseconds until its next heartbeat.
-    pub fn heard_marks(
+    pub fn handle_marks(
         &mut self,
         state: &State,
         node: NodeId,
-        answers: impl IntoIterator<Item = (DeviceId, Mark)>,
+        responses: impl IntoIterator<Item = (DeviceId, Mark)>,
         now: Time,
     ) -> (Vec<(DeviceId, Mark)>, u32) {
         self.marks.sweep(now);
-        if self.marks.questions.is_empty() {
+        if self.marks.queries.is_empty() {
             return (Vec::new(), NODE_HEARTBEAT_MS);
         }
-        for (device, mark) in answers.into_iter().take(MARKS_MAX) {
-            if let Some(question) = self.marks.questions.get_mut(&(device, mark.group, mark.walk)) {
-                if question.answer.replace(mark) != Some(mark) {
-                    question.moved = now;
+        for (device, mark) in responses.into_iter().take(MARKS_MAX) {
+            if let Some(query) = self.marks.queries.get_mut(&(device, mark.group, mark.range)) {
+                if query.response.replace(mark) != Some(mark) {
+                    query.progress_at = now;
                 }
                 for (joiner, admission) in self.marks.admissions.get(&mark.group).cloned().unwrap_or_default() {
-                    self.go_on_admitting(state, (mark.group, joiner), admission, now);
+                    self.advance_admission(state, (mark.group, joiner), admission, now);
                 }
             }
         }
-        let questions = &mut self.marks.questions;
+        let queries = &mut self.marks.queries;
         let first = GroupId {
             volume: VolumeId(0),
             index: GroupIndex(0),
         };
         let of_device = |id: DeviceId| {
-            questions
+            queries
                 .range((id, first, None)..)
                 .take_while(move |(key, _)| key.0 == id)
         };
@@ -343,26 +343,26 @@ impl View {
             state
                 .devices_of(node)
                 .flat_map(|(id, _)| of_device(*id))
-                .map(|(key, it)| (it.sent, *key)),
+                .map(|(key, it)| (it.sent_at, *key)),
         );
         due.sort_unstable();
-        let mut asked = Vec::new();
+        let mut to_send = Vec::new();
         let mut hurries = false;
         for (_, key @ (device, group, walk)) in due.into_iter().take(MARKS_MAX) {
-            let question = questions.get_mut(&key).expect("it was just listed");
-            question.sent = now;
-            hurries |= question.is_awaited && now < question.moved + Duration::from_millis(MARK_HURRY_MS.1);
-            asked.push((
+            let query = queries.get_mut(&key).expect("it was just listed");
+            query.sent_at = now;
+            hurries |= query.is_awaited && now < query.progress_at + Duration::from_millis(MARK_HURRY_MS.1);
+            to_send.push((
                 device,
                 Mark {
                     group,
-                    walk,
+                    range: walk,
                     frozen: Version::ZERO,
-                    digest: question.expected,
+                    digest: query.expected,
                 },
             ));
         }
-        hurries &= questions.len() <= MARKS_HURRIED_MAX;
-        (asked, if hurries { MARK_HURRY_MS.0 } else { NODE_HEARTBEAT_MS })
+        hurries &= queries.len() <= MARKS_HURRIED_MAX;
+        (to_send, if hurries { MARK_HURRY_MS.0 } else { NODE_HEARTBEAT_MS })
     }
 }

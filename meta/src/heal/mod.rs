@@ -2,9 +2,9 @@
 //! which replicas to replace or move, and which nodes to assign as repair workers. This module does no I/O.
 
 mod absence;
+mod background_tasks;
 mod backlog;
 pub(crate) mod balance;
-mod chores;
 pub mod condition;
 pub(crate) mod cursor;
 pub mod decide;
@@ -12,12 +12,12 @@ mod digests;
 pub(crate) mod explain;
 mod follow;
 mod held;
-mod late;
+mod late_replicas;
 mod marks;
 mod moves;
+pub mod observations;
 #[cfg(test)]
 mod tests;
-pub mod view;
 
 pub use decide::{HealSettings, decide};
-pub use view::{AttachmentReport, GroupReport, Progress, View};
+pub use observations::{AttachmentReport, GroupReport, Observations, Progress};

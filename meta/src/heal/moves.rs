@@ -11,25 +11,25 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::balance;
-use super::decide::{Standings, kept_though_lost, replicas_within_reach};
-use super::late::returns;
-use super::view::View;
+use super::decide::{AvailabilityMap, reachable_replicas, unejectable_lost_member};
+use super::late_replicas::reinstatements;
+use super::observations::Observations;
 use crate::limits::{
     BALANCE_FILL_PERCENT, DRAINS_MAX, REBUILDS_MAX, SPARE_SEARCHES_MAX, SPREAD_GROUPS_MAX, SPREAD_INTERVAL_MS,
     SPREAD_LOOKS_MAX, SPREAD_STEADY_MS, SPREADS_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
-use crate::state::model::{Group, Move, Purpose, Spread, State, Volume};
-use crate::state::placement::{Site, Spares};
+use crate::state::model::{Group, Move, MovePurpose, Spread, State, Volume};
+use crate::state::placement::{Site, SpareSelector};
 
 /// Returns how close `device` is to the nearest in-sync member of `group` other than `from`. A higher value means more
 /// shared failure domains.
 fn nearest(state: &State, group: &Group, from: &DeviceId, device: &DeviceId) -> usize {
-    Site::of(state, device).map_or(0, |site| site.nearest(&sites_beside(state, group, from)))
+    Site::of(state, device).map_or(0, |site| site.nearest(&other_sites(state, group, from)))
 }
 
 /// Returns the locations (room, rack and host) of the in-sync members of `group` other than `member`.
-fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<Site<'a>> {
+fn other_sites<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<Site<'a>> {
     let others = group.in_sync.iter().filter(|other| *other != member);
     others.filter_map(|other| Site::of(state, other)).collect()
 }
@@ -39,23 +39,31 @@ fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<S
 /// A move off a lost device continues until a heartbeat actually lists that device again, because a new leader
 /// initially assumes that all devices are up. Any other move is cancelled in favor of replacing a lost member that
 /// cannot be ejected. While that member stays in sync, too few members respond for any change to the group.
-fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
+fn should_continue(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    now: Time,
+    id: &GroupId,
+    moving: &Move,
+) -> bool {
     let volume = &state.volumes()[&id.volume];
     let group = &state.groups()[id];
     let Move { from, to, purpose } = moving;
     let is_lost = standings.is_lost(from) || standings.refuses(*id, from);
-    if is_lost || view.served_for(from, now).is_none() || view.may_mend(*id, to) {
+    if is_lost || view.served_for(from, now).is_none() || view.may_repair(*id, to) {
         return true;
     }
-    if *purpose != Purpose::Safety {
-        return balance::is_wanted(state, standings, *id) && kept_though_lost(*id, volume, group, standings).is_none();
+    if *purpose != MovePurpose::Safety {
+        return balance::should_continue(state, standings, *id)
+            && unejectable_lost_member(*id, volume, group, standings).is_none();
     }
     let is_closer = nearest(state, group, from, to) < nearest(state, group, from, from);
-    (state.is_draining(from) || is_closer) && kept_though_lost(*id, volume, group, standings).is_none()
+    (state.is_draining(from) || is_closer) && unejectable_lost_member(*id, volume, group, standings).is_none()
 }
 
 /// Counts of the rebuilds and moves in progress, which limit how many more may start.
-pub(super) struct Load {
+pub(super) struct CopyCounts {
     /// Number of replicas being copied onto each device.
     filling: BTreeMap<DeviceId, usize>,
     /// Number of groups with a replica move in progress.
@@ -64,19 +72,19 @@ pub(super) struct Load {
     rebuilding: usize,
 }
 
-impl Load {
+impl CopyCounts {
     /// Counts the rebuilds and moves in progress. Skips groups that cannot be served, where nothing is copied, and
     /// balancing moves, which yield to repairs.
-    fn new(state: &State, standings: &Standings) -> Load {
-        let mut load = Load {
+    fn new(state: &State, standings: &AvailabilityMap) -> CopyCounts {
+        let mut load = CopyCounts {
             filling: BTreeMap::new(),
             moving: 0,
             rebuilding: 0,
         };
-        for (_, volume, group) in state.resolve(state.groups_under_way()) {
+        for (_, volume, group) in state.resolve(state.groups_in_transition()) {
             if group.rebuilding.is_empty()
                 || group.optional_move().is_some()
-                || replicas_within_reach(volume, group, standings).is_none()
+                || reachable_replicas(volume, group, standings).is_none()
             {
                 continue;
             }
@@ -92,10 +100,10 @@ impl Load {
 }
 
 /// Returns the commands that start new replica moves and cancel those that are no longer wanted.
-pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: Time) -> Vec<Command> {
-    let mut commands: Vec<Command> = ended(state, view, standings, now).map(Command::from).collect();
-    let mut load = Load::new(state, standings);
-    commands.extend(returns(state, view, standings, now, &mut load));
+pub(super) fn moves(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) -> Vec<Command> {
+    let mut commands: Vec<Command> = cancellations(state, view, standings, now).map(Command::from).collect();
+    let mut load = CopyCounts::new(state, standings);
+    commands.extend(reinstatements(state, view, standings, now, &mut load));
     if state.devices().keys().any(|id| state.is_draining(id)) && !view.planted.is(Planted::LeftOnDrained) {
         commands.extend(drains(state, view, standings, now, &mut load));
         // Spreading waits for drain moves in progress, but not for a drained node that stays empty or whose replicas
@@ -119,12 +127,18 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
 }
 
 /// Returns commands that move replicas off draining nodes and devices.
-fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
+fn drains(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    now: Time,
+    load: &mut CopyCounts,
+) -> Vec<Command> {
     let mut spares = None;
     let mut commands = Vec::new();
     let draining = state.devices().keys().filter(|device| state.is_draining(device));
     let ids: BTreeSet<&GroupId> = draining.flat_map(|device| state.groups_on(device)).collect();
-    let wanted = whole_groups(state, standings, ids).filter_map(|(id, _, group)| {
+    let wanted = healthy_groups(state, standings, ids).filter_map(|(id, _, group)| {
         let from = group.in_sync.iter().find(|device| state.is_draining(device))?;
         Some((id, group, *from))
     });
@@ -133,7 +147,7 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
             break;
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
-        let chosen = spares.choose(&spares.vacancy(id, from), |device| has_turn(load, device));
+        let chosen = spares.choose(&spares.vacancy(id, from), |device| has_free_slot(load, device));
         commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "it is to hold nothing")));
     }
     commands
@@ -143,22 +157,22 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
 /// `from`, and also returns the group at which to resume.
 fn spreads(
     state: &State,
-    view: &View,
-    standings: &Standings,
+    view: &Observations,
+    standings: &AvailabilityMap,
     now: Time,
-    load: &mut Load,
+    load: &mut CopyCounts,
     from: Option<GroupId>,
 ) -> (Vec<Command>, Option<GroupId>) {
     let is_steady = |device: &DeviceId| {
         let served = view.served_for(device, now);
         served.is_some_and(|served| served >= Duration::from_millis(SPREAD_STEADY_MS))
     };
-    let landmarks = landmarks(state);
+    let landmarks = sample_domains(state);
     let mut spares = None;
     let mut commands = Vec::new();
     let searches_max = (SPREAD_LOOKS_MAX / state.devices().len().max(1)).min(SPARE_SEARCHES_MAX);
     let mut ids = state.groups().range(from.unwrap_or_default()..).map(|(id, _)| id);
-    let groups = whole_groups(state, standings, ids.by_ref().take(SPREAD_GROUPS_MAX));
+    let groups = healthy_groups(state, standings, ids.by_ref().take(SPREAD_GROUPS_MAX));
     let uneven =
         groups.filter(|(_, _, group)| is_uneven(state, group, &landmarks) && group.in_sync.iter().all(is_steady));
     for (searches, (id, _, group)) in uneven.enumerate() {
@@ -168,13 +182,13 @@ fn spreads(
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = group.in_sync.iter().find_map(|from| {
             let close = nearest(state, group, from, from);
-            let others = sites_beside(state, group, from);
+            let others = other_sites(state, group, from);
             let able = |device: &DeviceId| {
                 let is_further = Site::of(state, device).is_some_and(|site| site.nearest(&others) < close);
-                is_further && is_steady(device) && has_turn(load, device)
+                is_further && is_steady(device) && has_free_slot(load, device)
             };
             let vacancy = spares.vacancy(id, *from).below(BALANCE_FILL_PERCENT);
-            Some((*from, spares.choose_anew(&vacancy, able)?))
+            Some((*from, spares.choose_uncached(&vacancy, able)?))
         });
         if let Some(places) = chosen {
             let cause = "it stands close to another replica, and there is room further away";
@@ -196,7 +210,7 @@ fn is_uneven(state: &State, group: &Group, landmarks: &[Vec<Site<'_>>; 3]) -> bo
 
 /// Returns a sample of the cluster's distinct rooms, racks and hosts: for each level, either all of them or more than
 /// one group can use.
-fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
+fn sample_domains(state: &State) -> [Vec<Site<'_>>; 3] {
     [Spread::Room, Spread::Rack, Spread::Host].map(|level| {
         let mut seen = BTreeSet::new();
         let nodes = state.nodes().iter().filter(|(_, node)| node.draining.is_none());
@@ -210,20 +224,20 @@ fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
 
 /// Returns the devices that can take a replica. Includes only those that a recent heartbeat to this leader has actually
 /// listed.
-pub(super) fn usable<'a>(state: &'a State, view: &'a View, now: Time) -> Spares<'a> {
-    Spares::new(
+pub(super) fn usable<'a>(state: &'a State, view: &'a Observations, now: Time) -> SpareSelector<'a> {
+    SpareSelector::new(
         state,
         move |device| view.served_for(device, now).is_none(),
         |id| view.usage.credible_bytes(state, id),
     )
 }
 
-fn has_turn(load: &Load, device: &DeviceId) -> bool {
+fn has_free_slot(load: &CopyCounts, device: &DeviceId) -> bool {
     load.filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1)
 }
 
 pub(super) fn begin(
-    load: &mut Load,
+    load: &mut CopyCounts,
     id: GroupId,
     group: &Group,
     (from, to): (DeviceId, DeviceId),
@@ -237,35 +251,40 @@ pub(super) fn begin(
         epoch: group.epoch,
         from,
         to,
-        purpose: Purpose::Safety,
+        purpose: MovePurpose::Safety,
         cause: cause.to_string(),
     };
     command.into()
 }
 
 /// Filters `ids` to the healthy groups: those with all replicas in sync and reachable, and no join or move pending.
-pub(super) fn whole_groups<'a>(
+pub(super) fn healthy_groups<'a>(
     state: &'a State,
-    standings: &Standings,
+    standings: &AvailabilityMap,
     ids: impl IntoIterator<Item = &'a GroupId>,
 ) -> impl Iterator<Item = (GroupId, &'a Volume, &'a Group)> {
     state.resolve(ids).filter(|(_, volume, group)| {
         let idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
         let all = group.in_sync.len() >= usize::from(volume.replicas);
-        idle && all && group.in_sync.iter().all(|device| standings.is_well(device))
+        idle && all && group.in_sync.iter().all(|device| standings.is_up(device))
     })
 }
 
 /// Returns commands that cancel moves that are no longer wanted, by removing the target device from the group.
-fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl Iterator<Item = ReplaceMember> {
+fn cancellations(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    now: Time,
+) -> impl Iterator<Item = ReplaceMember> {
     state
-        .resolve(state.groups_under_way())
+        .resolve(state.groups_in_transition())
         .filter_map(move |(id, _, group)| {
             let moving = group
                 .moving
                 .as_ref()
                 .filter(|moving| !group.in_sync.contains(&moving.to))
-                .filter(|moving| !is_wanted(state, view, standings, now, &id, moving))?;
+                .filter(|moving| !should_continue(state, view, standings, now, &id, moving))?;
             Some(ReplaceMember {
                 volume: id.volume,
                 index: id.index,

@@ -15,7 +15,7 @@ use cairn_proto::ids::*;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
-use super::view::{AttachmentReport, GroupReport, Progress, View};
+use super::observations::{AttachmentReport, GroupReport, Observations, Progress};
 use super::{HealSettings, decide};
 use crate::limits::*;
 use crate::state::command::*;
@@ -28,7 +28,7 @@ const NODES: u8 = 5;
 /// A cluster with its leader, and a clock.
 struct Story {
     fixture: Fixture,
-    view: View,
+    view: Observations,
     now: Time,
     settings: HealSettings,
     /// Nodes that send heartbeats.
@@ -48,7 +48,7 @@ impl Story {
     fn of(volume: CreateVolume) -> Story {
         let mut fixture = Fixture::new(NODES);
         fixture.apply(volume).unwrap();
-        let mut view = View::default();
+        let mut view = Observations::default();
         view.reset(Time::ZERO);
         let mut story = Story {
             fixture,
@@ -70,11 +70,11 @@ impl Story {
         for _ in 0..seconds {
             self.now += Duration::from_secs(1);
             for number in self.alive.clone() {
-                self.view.heard_node(NodeId(number.into()), self.now);
+                self.view.handle_heartbeat(NodeId(number.into()), self.now);
                 let serves = |(_, found): &(&DeviceId, &Device)| found.node == NodeId(number.into());
                 let devices = self.fixture.0.devices().iter().filter(serves);
                 for id in devices.map(|(id, _)| *id).collect::<Vec<_>>() {
-                    self.view.heard_device(id, self.now);
+                    self.view.record_device(id, self.now);
                 }
             }
             for command in decide(&self.fixture.0, &mut self.view, self.now, &self.settings) {
@@ -92,7 +92,7 @@ impl Story {
             generation,
         }]);
         self.view
-            .heard_held(NodeId(2), &sender.changes(), &self.fixture.0, self.now);
+            .record_held(NodeId(2), &sender.changes(), &self.fixture.0, self.now);
     }
 
     fn dies(&mut self, number: u8) {
@@ -108,7 +108,7 @@ impl Story {
         let volume = VolumeId(1);
         self.fixture
             .apply(Attach {
-                volume: Selector::Id(volume),
+                volume: VolumeRef::Id(volume),
                 client: ClientId([client; 16]),
                 address: "c".into(),
                 force: false,
@@ -162,7 +162,7 @@ impl Story {
     fn eject_everywhere(&mut self, number: u8) -> Vec<GroupId> {
         let mut ejected = vec![];
         for (&id, group) in &self.fixture.0.groups().clone() {
-            let volume = Selector::Id(id.volume);
+            let volume = VolumeRef::Id(id.volume);
             let attach = Attach {
                 volume: volume.clone(),
                 client: ClientId([9; 16]),
@@ -226,7 +226,7 @@ impl Story {
             repaired_blocks: 0,
         };
         self.view
-            .heard_attachment(VolumeId(1), report, &self.fixture.0, self.now);
+            .record_attachment(VolumeId(1), report, &self.fixture.0, self.now);
     }
 
     /// So many seconds with a holder that reports each second.
@@ -562,7 +562,7 @@ fn a_group_that_is_beyond_help_does_not_keep_the_others_from_it() {
     let keeper = |story: &Story| story.view.tasks.get(&VolumeId(2)).map(|task| task.node);
     // There is something to do from the beginning.
     let node = NodeId(story.alive[0].into());
-    story.view.heard_damaged(node, [VolumeId(2)], &story.fixture.0);
+    story.view.record_damaged(node, [VolumeId(2)], &story.fixture.0);
     story.pass(290);
     assert_eq!(keeper(&story), None, "it may be at work with the two that are cut off");
     story.pass(20);
@@ -611,7 +611,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
         .apply(Detach {
             told: None,
             revision: Default::default(),
-            volume: Selector::Id(VolumeId(1)),
+            volume: VolumeRef::Id(VolumeId(1)),
             generation,
             replicas_equal: true,
             next_write: None,
@@ -626,7 +626,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
         .apply(Detach {
             told: None,
             revision: Default::default(),
-            volume: Selector::Id(VolumeId(1)),
+            volume: VolumeRef::Id(VolumeId(1)),
             generation,
             replicas_equal: true,
             next_write: None,
@@ -639,7 +639,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
 #[test]
 fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_later() {
     let mut story = Story::new();
-    story.view.heard_damaged(NodeId(2), [VolumeId(1)], &story.fixture.0);
+    story.view.record_damaged(NodeId(2), [VolumeId(1)], &story.fixture.0);
     story.pass(1);
     assert_eq!(story.keeper(), Some(NodeId(1)), "it repairs damage at once");
     story.attach(8, true);
@@ -653,7 +653,7 @@ fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_la
     story.pass(REPAIR_STUCK_MS.0 / 1000 + 2);
     story.pass(REPAIR_PAUSE_MS.0 / 1000 + 10);
     assert_eq!(story.keeper(), None, "twice as long now");
-    story.view.heard_damaged(NodeId(2), [], &story.fixture.0);
+    story.view.record_damaged(NodeId(2), [], &story.fixture.0);
     story.pass(1);
     assert!(story.view.paused.is_empty(), "it is well");
 }
@@ -667,7 +667,7 @@ fn no_node_gets_more_volumes_than_it_can_take_care_of() {
             other => panic!("{other:?}"),
         })
         .collect();
-    story.view.heard_damaged(NodeId(2), volumes, &story.fixture.0);
+    story.view.record_damaged(NodeId(2), volumes, &story.fixture.0);
     story.pass(1);
     for number in 1..=NODES {
         let tasks = story.view.tasks_of(NodeId(number.into()));

@@ -69,7 +69,7 @@ impl History {
     pub(super) fn add(&mut self, now: Time, span_ms: u32, samples: [Option<IoSample>; 2]) {
         let from = millis(now).saturating_sub(span_ms.into());
         let to = millis(now);
-        if self.is_over(now) {
+        if self.is_expired(now) {
             *self = History {
                 first: from / LOAD_STEP_MS,
                 steps: VecDeque::with_capacity(LOAD_STEPS as usize),
@@ -95,7 +95,7 @@ impl History {
     }
 
     /// Whether the history has no data from the last hour.
-    pub(super) fn is_over(&self, now: Time) -> bool {
+    pub(super) fn is_expired(&self, now: Time) -> bool {
         self.steps.is_empty() || self.end() + LOAD_STEPS <= millis(now) / LOAD_STEP_MS
     }
 

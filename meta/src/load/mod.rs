@@ -1,11 +1,11 @@
 //! I/O statistics of volumes and devices, as reported to the leader. This module does no I/O, and its data is only for
 //! operators: placement and healing do not use it.
 //!
-//! Reading order: this file (stored samples), `history` (the last hour), `speed` (detecting slow devices), `judge`
+//! Reading order: this file (stored samples), `history` (the last hour), `speed` (detecting slow devices), `diagnose`
 //! (diagnosing slow volumes).
 
+pub(crate) mod diagnose;
 pub(crate) mod history;
-pub(crate) mod judge;
 pub(crate) mod speed;
 #[cfg(test)]
 mod tests;
@@ -20,7 +20,7 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::time::Time;
 
 use self::history::{History, Sums};
-use self::speed::{Peers, Speed};
+use self::speed::{PeerBaselines, SpeedTracker};
 use crate::limits::{
     LOAD_DEVICE_HISTORIES_MAX, LOAD_SAMPLES_PER_SECOND, LOAD_SWEEP_INTERVAL, LOAD_VOLUME_HISTORIES_MAX,
     LOAD_VOLUMES_MAX,
@@ -33,8 +33,8 @@ pub(crate) struct Load {
     /// The latest load sample of each volume, with the time at which it arrived.
     volumes: BTreeMap<VolumeId, (VolumeSample, Time)>,
     devices: BTreeMap<DeviceId, (DeviceSample, Time)>,
-    pub(crate) speeds: BTreeMap<DeviceId, Speed>,
-    peers: Peers,
+    pub(crate) speeds: BTreeMap<DeviceId, SpeedTracker>,
+    peers: PeerBaselines,
     pub(crate) cluster: History,
     pub(crate) volume_histories: BTreeMap<VolumeId, History>,
     pub(crate) device_histories: BTreeMap<DeviceId, History>,
@@ -75,13 +75,13 @@ impl Load {
     /// report.
     fn is_fresh(&self, now: Time) -> impl Fn(Time) -> bool + use<> {
         let bound = self.interval() * 3;
-        move |heard| now.saturating_since(heard) < bound
+        move |received_at| now.saturating_since(received_at) < bound
     }
 
-    pub(crate) fn heard_volume(&mut self, now: Time, mut sample: VolumeSample) {
+    pub(crate) fn record_volume(&mut self, now: Time, mut sample: VolumeSample) {
         let id = VolumeId(sample.volume_id);
         sample.span_ms = bounded_span(sample.span_ms);
-        sample.paths.retain(|path| judge::device_of(path).is_some());
+        sample.paths.retain(|path| diagnose::device_of(path).is_some());
         // Copy instead of truncating, so that the stored vector has no spare capacity.
         sample.paths = sample.paths.iter().take(LOAD_PATHS_MAX).cloned().collect();
         self.cluster.add(now, sample.span_ms, [sample.read, sample.write]);
@@ -96,7 +96,7 @@ impl Load {
         }
     }
 
-    pub(crate) fn heard_device(
+    pub(crate) fn record_device(
         &mut self,
         now: Time,
         id: DeviceId,
@@ -110,7 +110,7 @@ impl Load {
         self.speeds
             .entry(id)
             .or_default()
-            .heard(now, medium, &sample, &self.peers, slow_after);
+            .record(now, medium, &sample, &self.peers, slow_after);
         if self.device_histories.len() < LOAD_DEVICE_HISTORIES_MAX || self.device_histories.contains_key(&id) {
             self.device_histories
                 .entry(id)
@@ -170,8 +170,8 @@ impl Load {
         self.devices.retain(|_, (_, at)| is_fresh(*at));
         self.speeds
             .retain(|id, _| self.devices.contains_key(id) || medium(id).is_some());
-        self.device_histories.retain(|_, history| !history.is_over(now));
-        self.peers = Peers::of(
+        self.device_histories.retain(|_, history| !history.is_expired(now));
+        self.peers = PeerBaselines::of(
             self.devices
                 .iter()
                 .filter_map(|(id, (sample, _))| Some((medium(id)?, sample))),

@@ -21,21 +21,21 @@ const LEVELS: usize = 8;
 
 /// A device's mean service time, and the pressure (concurrent load) at which it was measured.
 #[derive(Clone, Copy, Debug, Default)]
-struct Service {
+struct ServiceTime {
     time_us: f32,
     pressure: f32,
 }
 
-impl Service {
+impl ServiceTime {
     /// Extracts the service times of reads and of writes. Each is `None` if the sample says nothing about the disk
     /// itself: too few operations, or a starved CPU.
-    fn of(sample: &DeviceSample) -> [Option<Service>; 2] {
+    fn of(sample: &DeviceSample) -> [Option<ServiceTime>; 2] {
         let cpu = sample.cpu.unwrap_or_default();
         // A read that misses the index takes up to three accesses.
         let accesses = 1.0 + sample.index_miss_percent as f32 / 50.0;
         [(sample.read, accesses), (sample.write, 1.0)].map(|(io, accesses)| {
             let io = io.filter(|io| io.operations >= SLOW_OPERATIONS_MIN || io.mean_us / 100 >= sample.span_ms)?;
-            (cpu.percent < STARVED_PERCENT).then(|| Service {
+            (cpu.percent < STARVED_PERCENT).then(|| ServiceTime {
                 time_us: (io.mean_us as f32 / accesses - 2.0 * cpu.mean_us as f32).max(io.mean_us as f32 / 4.0),
                 pressure: sample.pressure_percent.max(100) as f32 / 100.0,
             })
@@ -47,7 +47,7 @@ impl Service {
     }
 
     /// Returns the longest service time, in microseconds, expected of this disk at the concurrent load `pressure`.
-    fn under(self, pressure: f32) -> f32 {
+    fn expected_us(self, pressure: f32) -> f32 {
         self.time_us * (pressure / self.pressure).max(1.0)
     }
 }
@@ -65,13 +65,13 @@ fn harmless_us(medium: Medium) -> f32 {
 
 /// Median and lower quartile of the devices' service times, keyed by storage medium and by reads (0) or writes (1).
 #[derive(Debug, Default)]
-pub(super) struct Peers(BTreeMap<(Medium, usize), [Service; 2]>);
+pub(super) struct PeerBaselines(BTreeMap<(Medium, usize), [ServiceTime; 2]>);
 
-impl Peers {
-    pub(super) fn of<'a>(samples: impl Iterator<Item = (Medium, &'a DeviceSample)>) -> Peers {
-        let mut all: BTreeMap<_, Vec<Service>> = BTreeMap::new();
+impl PeerBaselines {
+    pub(super) fn of<'a>(samples: impl Iterator<Item = (Medium, &'a DeviceSample)>) -> PeerBaselines {
+        let mut all: BTreeMap<_, Vec<ServiceTime>> = BTreeMap::new();
         for (medium, sample) in samples {
-            for (kind, service) in Service::of(sample).into_iter().enumerate() {
+            for (kind, service) in ServiceTime::of(sample).into_iter().enumerate() {
                 all.entry((medium, kind)).or_default().extend(service);
             }
         }
@@ -87,7 +87,7 @@ impl Peers {
                 }),
             )
         });
-        Peers(ranked.collect())
+        PeerBaselines(ranked.collect())
     }
 }
 
@@ -103,29 +103,29 @@ pub(crate) struct Slowness {
 
 /// Tracks one device's baseline service times and whether it is currently slow.
 #[derive(Debug, Default)]
-pub(crate) struct Speed {
+pub(crate) struct SpeedTracker {
     /// Baseline for reads and for writes, per pressure level: the mean service time while the device was healthy, and
     /// the number of seconds it covers.
-    past: [[(Service, f32); LEVELS]; 2],
+    baseline: [[(ServiceTime, f32); LEVELS]; 2],
     /// The device's most recent slow sample, with the time at which it arrived.
     last: Option<(Slowness, Time)>,
     slow_for: Duration,
     /// Total span of the normal samples since the device's last slow sample.
-    well_for: Duration,
+    normal_for: Duration,
     is_problem: bool,
 }
 
-impl Speed {
-    pub(super) fn heard(
+impl SpeedTracker {
+    pub(super) fn record(
         &mut self,
         now: Time,
         medium: Medium,
         sample: &DeviceSample,
-        peers: &Peers,
+        peers: &PeerBaselines,
         slow_after: Duration,
     ) {
         let span = Duration::from_millis(sample.span_ms.into());
-        let services = Service::of(sample);
+        let services = ServiceTime::of(sample);
         let judged = || (0..2).filter_map(|kind| Some((kind, services[kind]?)));
         if self
             .last
@@ -137,21 +137,21 @@ impl Speed {
         let found = judged().filter_map(|(kind, service)| self.compare(medium, kind, service, peers));
         if let Some(slowness) = found.max_by_key(|it| it.time_us) {
             // Do not update the baseline, or a slow disk would soon look normal compared with itself.
-            (self.last, self.well_for) = (Some((slowness, now)), Duration::ZERO);
+            (self.last, self.normal_for) = (Some((slowness, now)), Duration::ZERO);
             self.slow_for += span;
             self.is_problem |= self.slow_for >= slow_after;
         } else if judged().next().is_some() {
-            judged().for_each(|(kind, service)| self.learn(kind, service, span));
-            self.well_for += span;
+            judged().for_each(|(kind, service)| self.update_baseline(kind, service, span));
+            self.normal_for += span;
             self.slow_for = self.slow_for.saturating_sub(span * 4);
-            if self.well_for >= slow_after / 10 {
+            if self.normal_for >= slow_after / 10 {
                 (self.slow_for, self.is_problem) = (Duration::ZERO, false);
             }
         }
     }
 
-    fn compare(&self, medium: Medium, kind: usize, service: Service, peers: &Peers) -> Option<Slowness> {
-        let (lower, higher) = self.past[kind].split_at(service.level());
+    fn compare(&self, medium: Medium, kind: usize, service: ServiceTime, peers: &PeerBaselines) -> Option<Slowness> {
+        let (lower, higher) = self.baseline[kind].split_at(service.level());
         let past = higher
             .iter()
             .chain(lower.iter().rev())
@@ -164,7 +164,7 @@ impl Speed {
             peers.map(|[_, fast]| (*fast, SLOW_FACTOR_OF_FASTEST, false)),
         ];
         measures.into_iter().flatten().find_map(|(usual, factor, is_own_past)| {
-            let usual_us = usual.under(service.pressure);
+            let usual_us = usual.expected_us(service.pressure);
             (service.time_us > harmless_us(medium).max(usual_us * factor)).then_some(Slowness {
                 is_write: kind == 1,
                 time_us: service.time_us as u64,
@@ -174,8 +174,8 @@ impl Speed {
         })
     }
 
-    fn learn(&mut self, kind: usize, service: Service, span: Duration) {
-        let (usual, seconds) = &mut self.past[kind][service.level()];
+    fn update_baseline(&mut self, kind: usize, service: ServiceTime, span: Duration) {
+        let (usual, seconds) = &mut self.baseline[kind][service.level()];
         *seconds = (*seconds + span.as_secs_f32()).min(SLOW_PAST.as_secs_f32());
         let weight = span.as_secs_f32() / *seconds;
         usual.time_us += (service.time_us - usual.time_us) * weight;
@@ -185,7 +185,7 @@ impl Speed {
     /// Returns the evidence if the device has been slow for at least a few seconds. The result persists after its I/O
     /// stops, because clients avoid a very slow device.
     pub(crate) fn slowness(&self, now: Time) -> Option<Slowness> {
-        let is_slow = self.is_problem || (self.well_for.is_zero() && self.slow_for >= SLOW_SEEN_MIN);
+        let is_slow = self.is_problem || (self.normal_for.is_zero() && self.slow_for >= SLOW_SEEN_MIN);
         let (slowness, at) = self.last.filter(|_| is_slow)?;
         (now.saturating_since(at) < SLOW_KEPT).then_some(slowness)
     }

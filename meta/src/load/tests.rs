@@ -2,7 +2,7 @@ use cairn_api::admin::{Stages, VolumeShare};
 use cairn_api::internal::{CpuWait, PathSample};
 use cairn_proto::ids::Incarnation;
 
-use super::judge::{Cause, causes, stages};
+use super::diagnose::{Cause, causes, stages};
 use super::*;
 
 const SLOW_AFTER: Duration = Duration::from_secs(300);
@@ -75,10 +75,10 @@ impl Story {
         for _ in 0..seconds / 2 {
             self.now += Duration::from_secs(2);
             self.load.sweep(self.now, || 4, |_| Some(Medium::Nvme));
-            self.load.heard_volume(self.now, self.volume.clone());
+            self.load.record_volume(self.now, self.volume.clone());
             for (at, sample) in self.devices.iter().enumerate() {
                 self.load
-                    .heard_device(self.now, id(at), Medium::Nvme, sample.clone(), SLOW_AFTER);
+                    .record_device(self.now, id(at), Medium::Nvme, sample.clone(), SLOW_AFTER);
             }
         }
         causes(&self.load, self.now, &self.volume, &(0..3).map(id).collect())
@@ -282,7 +282,7 @@ fn memory_is_bounded_and_the_slowest_volume_gets_in() {
     let count = LOAD_VOLUMES_MAX as u64 * 5 / 4;
     for batch in [0..count - 1, count - 1..count] {
         for volume_id in batch {
-            load.heard_volume(
+            load.record_volume(
                 now,
                 VolumeSample {
                     volume_id,

@@ -19,16 +19,16 @@ use crate::limits::LOG_CLOSE_MS;
 /// Guard whose `drop` blocks until the `sled` database is unlocked, for at most [`LOG_CLOSE_MS`]. The database must be
 /// dropped before the guard.
 #[derive(Debug)]
-pub(super) struct Closing(PathBuf);
+pub(super) struct CloseGuard(PathBuf);
 
-impl Closing {
+impl CloseGuard {
     /// Creates the guard for the database at `database`, which this process has locked.
-    pub(super) fn new(database: &Path) -> Closing {
-        Closing(database.join("db"))
+    pub(super) fn new(database: &Path) -> CloseGuard {
+        CloseGuard(database.join("db"))
     }
 }
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     #[expect(clippy::disallowed_methods, reason = "a store waits here, not a core")]
     fn drop(&mut self) {
         let Ok(file) = File::open(&self.0) else { return };

@@ -18,7 +18,7 @@ use crate::log::LogError;
 
 /// The files of one `sled` database that must be synced after each flush.
 #[derive(Debug)]
-pub(super) struct Durable {
+pub(super) struct SledSyncer {
     blobs: PathBuf,
     log: File,
     log_path: PathBuf,
@@ -26,14 +26,14 @@ pub(super) struct Durable {
     synced: BTreeSet<OsString>,
 }
 
-impl Durable {
+impl SledSyncer {
     /// Syncs the files and parent directories of a newly opened database, so that they still exist after a power
     /// failure.
-    pub(super) fn new(database: &Path) -> Result<Durable, LogError> {
+    pub(super) fn new(database: &Path) -> Result<SledSyncer, LogError> {
         let log_path = database.join("db");
-        let open = || -> io::Result<Durable> {
+        let open = || -> io::Result<SledSyncer> {
             let log = File::open(&log_path)?;
-            let mut durable = Durable {
+            let mut durable = SledSyncer {
                 blobs: database.join("blobs"),
                 log,
                 log_path: log_path.clone(),
@@ -94,7 +94,7 @@ mod tests {
     fn a_database_has_the_files_that_are_synced() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path().join("log")).open().unwrap();
-        let mut durable = Durable::new(&dir.path().join("log")).unwrap();
+        let mut durable = SledSyncer::new(&dir.path().join("log")).unwrap();
         assert!(durable.synced.is_empty());
         // Larger than what the log takes in: it becomes a file.
         db.insert(b"large", vec![7; 1 << 20]).unwrap();

@@ -18,7 +18,7 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
     let new = dir.join(format!("{name}.new"));
     let path = dir.join(name);
     let write = || {
-        let mut file = cairn_trust::whole_file::no_follow()
+        let mut file = cairn_trust::atomic_file::no_follow()
             .write(true)
             .create(true)
             .truncate(true)

@@ -2,12 +2,12 @@
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
-use crate::log::{LogError, LogStore, Stored};
+use crate::log::{LogContents, LogError, LogStore};
 use crate::state::State;
 
 /// A write that has not been flushed.
 #[derive(Clone, Debug)]
-enum Write {
+enum BufferedWrite {
     Log(Vec<Entry>, Option<HardState>),
     Compact(u64, u64),
 }
@@ -15,8 +15,8 @@ enum Write {
 /// A log store in memory.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLogStore {
-    durable: Stored,
-    buffered: Vec<Write>,
+    durable: LogContents,
+    buffered: Vec<BufferedWrite>,
     flushes: u64,
     fail_flush: bool,
     /// The snapshot being written, and the number of polls left until it becomes durable.
@@ -26,7 +26,7 @@ pub struct MemoryLogStore {
 
 impl MemoryLogStore {
     /// Creates a store whose durable contents are `stored`.
-    pub fn new(stored: Stored) -> MemoryLogStore {
+    pub fn new(stored: LogContents) -> MemoryLogStore {
         MemoryLogStore {
             durable: stored,
             ..MemoryLogStore::default()
@@ -63,7 +63,7 @@ impl MemoryLogStore {
     }
 
     /// Returns the durable contents: what would remain if a crash lost all unflushed writes now.
-    pub fn durable(&self) -> &Stored {
+    pub fn durable(&self) -> &LogContents {
         &self.durable
     }
 
@@ -75,9 +75,9 @@ impl MemoryLogStore {
     }
 }
 
-fn apply(stored: &mut Stored, write: Write) {
+fn apply(stored: &mut LogContents, write: BufferedWrite) {
     match write {
-        Write::Log(entries, hard_state) => {
+        BufferedWrite::Log(entries, hard_state) => {
             if let Some(first) = entries.first() {
                 let end = stored.truncated.0 + 1 + stored.entries.len() as u64;
                 assert!(
@@ -91,7 +91,7 @@ fn apply(stored: &mut Stored, write: Write) {
                 stored.hard_state = hard_state;
             }
         }
-        Write::Compact(index, term) => {
+        BufferedWrite::Compact(index, term) => {
             let count = index.saturating_sub(stored.truncated.0) as usize;
             stored.entries.drain(..count.min(stored.entries.len()));
             stored.truncated = (index, term);
@@ -100,19 +100,20 @@ fn apply(stored: &mut Stored, write: Write) {
 }
 
 impl LogStore for MemoryLogStore {
-    fn load(&mut self) -> Result<Stored, LogError> {
+    fn load(&mut self) -> Result<LogContents, LogError> {
         self.buffered.clear();
         self.writing = None;
         Ok(self.durable.clone())
     }
 
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError> {
-        self.buffered.push(Write::Log(entries.to_vec(), hard_state.cloned()));
+        self.buffered
+            .push(BufferedWrite::Log(entries.to_vec(), hard_state.cloned()));
         Ok(())
     }
 
     fn compact(&mut self, index: u64, term: u64) -> Result<(), LogError> {
-        self.buffered.push(Write::Compact(index, term));
+        self.buffered.push(BufferedWrite::Compact(index, term));
         Ok(())
     }
 
@@ -146,9 +147,9 @@ impl LogStore for MemoryLogStore {
         self.check()?;
         self.buffered.clear();
         self.writing = None;
-        self.durable = Stored {
+        self.durable = LogContents {
             hard_state: hard_state.clone(),
-            ..Stored::bootstrap(snapshot.clone())
+            ..LogContents::bootstrap(snapshot.clone())
         };
         Ok(())
     }

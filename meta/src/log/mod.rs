@@ -13,7 +13,7 @@ use crate::state::State;
 
 /// Everything that a log store holds, as loaded at startup.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Stored {
+pub struct LogContents {
     /// Raft's hard state: current term, vote and commit index.
     pub hard_state: HardState,
     /// The latest Raft snapshot; empty (index 0) if there is none. Its `data` is empty if the store keeps the state in
@@ -25,15 +25,15 @@ pub struct Stored {
     pub entries: Vec<Entry>,
 }
 
-impl Stored {
+impl LogContents {
     /// Builds the initial store contents for the founding members of a cluster, which all start from the same snapshot
     /// at index 1, term 1. No log reaches back before that snapshot, so a member that joins later always starts from a
     /// snapshot, which lists the members.
-    pub fn bootstrap(snapshot: Snapshot) -> Stored {
+    pub fn bootstrap(snapshot: Snapshot) -> LogContents {
         let truncated = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         let mut hard_state = HardState::default();
         (hard_state.commit, hard_state.term) = truncated;
-        Stored {
+        LogContents {
             hard_state,
             snapshot,
             truncated,
@@ -47,7 +47,7 @@ impl Stored {
 /// because the on-disk state after a failed flush is unknown.
 pub trait LogStore {
     /// Loads the hard state, the snapshot record and the log entries. Called once, at startup.
-    fn load(&mut self) -> Result<Stored, LogError>;
+    fn load(&mut self) -> Result<LogContents, LogError>;
 
     /// Writes `entries` and `hard_state` atomically, replacing any existing entries from the index of the first new
     /// entry onward. Buffered until the next flush.

@@ -25,10 +25,10 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use sled::{Batch, Db, IVec, Mode, Tree};
 
-use crate::log::closing::Closing;
-use crate::log::durable::Durable;
-use crate::log::snapshot_file::{self, Writing};
-use crate::log::{LogError, LogStore, Stored, file};
+use crate::log::closing::CloseGuard;
+use crate::log::durable::SledSyncer;
+use crate::log::snapshot_file::{self, SnapshotWriteTask};
+use crate::log::{LogContents, LogError, LogStore, file};
 use crate::raft::message::{decode_entry, decode_hard_state, encode_entry, encode_hard_state};
 use crate::state::State;
 
@@ -61,13 +61,13 @@ pub struct SledLogStore {
     dir: PathBuf,
     /// The background snapshot write, if any. Declared before the database so that its thread exits before the
     /// directory is unlocked.
-    writing: Option<Writing>,
+    writing: Option<SnapshotWriteTask>,
     _db: Db,
     tree: Tree,
     /// Waits on drop until `sled` has released its lock. Fields are dropped in order, so this one must follow the
     /// `sled` handles.
-    _closing: Closing,
-    durable: Durable,
+    _close_guard: CloseGuard,
+    syncer: SledSyncer,
     identity: Option<Identity>,
     /// Term and vote currently stored in the `vote` file.
     vote: Vote,
@@ -105,17 +105,17 @@ impl SledLogStore {
         // A failed open also holds the lock, unless it failed because the lock was already taken.
         let closing = match &opened {
             Ok(Err(sled::Error::Io(source))) if is_locked(source) => None,
-            _ => Some(Closing::new(&path)),
+            _ => Some(CloseGuard::new(&path)),
         };
         let (db, tree) = opened
             .map_err(|_| LogError::damaged(path.display().to_string()))?
-            .map_err(|error| explain(&path, error))?;
+            .map_err(|error| to_log_error(&path, error))?;
         let mut store = SledLogStore {
             dir: dir.to_path_buf(),
-            durable: Durable::new(&path)?,
+            syncer: SledSyncer::new(&path)?,
             _db: db,
             tree,
-            _closing: closing.expect("the database is open"),
+            _close_guard: closing.expect("the database is open"),
             writing: None,
             identity: None,
             vote: (0, 0),
@@ -159,7 +159,7 @@ impl SledLogStore {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn initialise(&mut self, identity: Identity, stored: &Stored) -> Result<(), LogError> {
+    pub fn initialise(&mut self, identity: Identity, stored: &LogContents) -> Result<(), LogError> {
         assert!(
             stored.entries.is_empty(),
             "a log begins with a snapshot or with nothing"
@@ -180,11 +180,11 @@ impl SledLogStore {
         self.apply(batch)?;
         self.flush()?;
         self.identity = Some(identity);
-        self.keep_vote(&stored.hard_state)
+        self.persist_vote(&stored.hard_state)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, LogError> {
-        let value = self.tree.get(key).map_err(|error| explain(&self.dir, error))?;
+        let value = self.tree.get(key).map_err(|error| to_log_error(&self.dir, error))?;
         value.map(|value| self.verify(key, &value)).transpose()
     }
 
@@ -203,13 +203,15 @@ impl SledLogStore {
     }
 
     fn apply(&self, batch: Batch) -> Result<(), LogError> {
-        self.tree.apply_batch(batch).map_err(|error| explain(&self.dir, error))
+        self.tree
+            .apply_batch(batch)
+            .map_err(|error| to_log_error(&self.dir, error))
     }
 
     fn read_entries(&self, truncated: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries: Vec<Entry> = Vec::new();
         for item in self.tree.scan_prefix([ENTRY_PREFIX]) {
-            let (key, value) = item.map_err(|error| explain(&self.dir, error))?;
+            let (key, value) = item.map_err(|error| to_log_error(&self.dir, error))?;
             let body = self.verify(&key, &value)?;
             let mut reader = Reader::new(&body);
             let entry = decode_entry(&mut reader).and_then(|entry| reader.finish().map(|()| entry));
@@ -240,7 +242,7 @@ impl SledLogStore {
     }
 
     /// Durably writes the term and vote of `hard_state` to the `vote` file, if they have changed.
-    fn keep_vote(&mut self, hard_state: &HardState) -> Result<(), LogError> {
+    fn persist_vote(&mut self, hard_state: &HardState) -> Result<(), LogError> {
         let vote = (hard_state.term, hard_state.vote);
         if vote == self.vote {
             return Ok(());
@@ -273,10 +275,10 @@ impl SledLogStore {
     /// Durably removes all log entries, so that the log continues after the snapshot whose index and term are
     /// `truncated`.
     fn reset(&mut self, truncated: (u64, u64), hard_state: &HardState) -> Result<(), LogError> {
-        self.keep_vote(hard_state)?;
+        self.persist_vote(hard_state)?;
         let mut batch = Batch::default();
         for key in self.tree.scan_prefix([ENTRY_PREFIX]).keys() {
-            batch.remove(key.map_err(|error| explain(&self.dir, error))?);
+            batch.remove(key.map_err(|error| to_log_error(&self.dir, error))?);
         }
         put_truncated(&mut batch, truncated);
         put_hard_state(&mut batch, hard_state);
@@ -287,14 +289,14 @@ impl SledLogStore {
 }
 
 impl LogStore for SledLogStore {
-    fn load(&mut self) -> Result<Stored, LogError> {
+    fn load(&mut self) -> Result<LogContents, LogError> {
         let mut hard_state = self.read_hard_state()?;
         if self.vote.0 < hard_state.term {
             if !self.is_untouched()? {
                 let why = format!("it is of term {}, the log of term {}", self.vote.0, hard_state.term);
                 return Err(self.damaged("the vote", why));
             }
-            self.keep_vote(&hard_state)?;
+            self.persist_vote(&hard_state)?;
         }
         (hard_state.term, hard_state.vote) = self.vote;
         let truncated = match self.get(TRUNCATED_KEY)? {
@@ -328,7 +330,7 @@ impl LogStore for SledLogStore {
             hard_state.commit = hard_state.commit.max(index);
             self.reset((index, term), &hard_state)?;
             hard_state.commit = index;
-            return Ok(Stored {
+            return Ok(LogContents {
                 hard_state,
                 snapshot,
                 truncated: (index, term),
@@ -340,7 +342,7 @@ impl LogStore for SledLogStore {
             return Err(self.damaged("the log", why));
         }
         self.bounds = (truncated.0, last);
-        Ok(Stored {
+        Ok(LogContents {
             hard_state,
             snapshot,
             truncated,
@@ -366,7 +368,7 @@ impl LogStore for SledLogStore {
             self.bounds.1 = last.index;
         }
         if let Some(hard_state) = hard_state {
-            self.keep_vote(hard_state)?;
+            self.persist_vote(hard_state)?;
             put_hard_state(&mut batch, hard_state);
         }
         self.apply(batch)
@@ -388,7 +390,7 @@ impl LogStore for SledLogStore {
     }
 
     fn begin_snapshot(&mut self, snapshot: Snapshot, state: &State) -> Result<(), LogError> {
-        self.writing = Some(Writing::begin(&self.dir, snapshot, state.clone())?);
+        self.writing = Some(SnapshotWriteTask::begin(&self.dir, snapshot, state.clone())?);
         Ok(())
     }
 
@@ -409,13 +411,13 @@ impl LogStore for SledLogStore {
     }
 
     fn release(&mut self, state: State) {
-        snapshot_file::drop_elsewhere(state);
+        snapshot_file::drop_in_background(state);
     }
 
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError> {
         self.writing = None;
         match snapshot.data.is_empty() {
-            true => snapshot_file::put_in_place(&self.dir, snapshot_file::RECEIVED)?,
+            true => snapshot_file::rename_into_place(&self.dir, snapshot_file::RECEIVED)?,
             false => snapshot_file::replace(&self.dir, snapshot, None)?,
         }
         metrics::counter!("cairn_meta_snapshots_installed_total").increment(1);
@@ -426,8 +428,8 @@ impl LogStore for SledLogStore {
     }
 
     fn flush(&mut self) -> Result<(), LogError> {
-        self.tree.flush().map_err(|error| explain(&self.dir, error))?;
-        self.durable.sync()
+        self.tree.flush().map_err(|error| to_log_error(&self.dir, error))?;
+        self.syncer.sync()
     }
 }
 
@@ -467,7 +469,7 @@ fn is_locked(error: &std::io::Error) -> bool {
     error.to_string().contains("could not acquire lock")
 }
 
-fn explain(path: &Path, error: sled::Error) -> LogError {
+fn to_log_error(path: &Path, error: sled::Error) -> LogError {
     let path = path.display();
     match error {
         sled::Error::Io(source) if is_locked(&source) => LogError::Io {
@@ -527,12 +529,14 @@ mod tests {
     fn fresh(dir: &Path) -> SledLogStore {
         let mut store = SledLogStore::open(dir).unwrap();
         assert_eq!(store.identity(), None);
-        store.initialise(IDENTITY, &Stored::bootstrap(snapshot(1, 1))).unwrap();
+        store
+            .initialise(IDENTITY, &LogContents::bootstrap(snapshot(1, 1)))
+            .unwrap();
         store.load().unwrap();
         store
     }
 
-    fn reopen(store: SledLogStore, dir: &Path) -> (SledLogStore, Stored) {
+    fn reopen(store: SledLogStore, dir: &Path) -> (SledLogStore, LogContents) {
         drop(store);
         let mut store = SledLogStore::open(dir).unwrap();
         assert_eq!(store.identity(), Some(IDENTITY));
@@ -722,7 +726,7 @@ mod tests {
         store.write(&entries(2..=3, 1), Some(&hard_state(1, 2))).unwrap();
         store.flush().unwrap();
         // The vote's file is durable before the log's flush, which the power cut prevents here.
-        store.keep_vote(&hard_state(8, 2)).unwrap();
+        store.persist_vote(&hard_state(8, 2)).unwrap();
         let (store, stored) = reopen(store, dir.path());
         assert_eq!(
             (stored.hard_state.term, stored.hard_state.vote, stored.hard_state.commit),

@@ -22,7 +22,7 @@ use crate::limits::UNSYNCED_BYTES_MAX;
 use crate::log::LogError;
 use crate::raft::message::{decode_snapshot, encode_snapshot};
 use crate::state::State;
-use crate::state::codec::Code;
+use crate::state::codec::Codec;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::snapshot::{StateError, read_level};
 
@@ -32,24 +32,24 @@ const OWN: &str = "snapshot.new";
 pub(super) const RECEIVED: &str = "snapshot.received";
 
 /// A decoded snapshot fetched from another member. Its file is durable under the name [`RECEIVED`].
-pub(crate) type Received = Box<(Snapshot, State)>;
+pub(crate) type ReceivedSnapshot = Box<(Snapshot, State)>;
 
 /// Handle of a snapshot that a background thread is writing. Dropping the handle cancels and joins the thread.
 #[derive(Debug)]
-pub(super) struct Writing {
+pub(super) struct SnapshotWriteTask {
     thread: Option<JoinHandle<Result<Snapshot, LogError>>>,
     is_cancelled: Arc<AtomicBool>,
 }
 
-impl Writing {
-    pub(super) fn begin(dir: &Path, snapshot: Snapshot, state: State) -> Result<Writing, LogError> {
+impl SnapshotWriteTask {
+    pub(super) fn begin(dir: &Path, snapshot: Snapshot, state: State) -> Result<SnapshotWriteTask, LogError> {
         let is_cancelled = Arc::<AtomicBool>::default();
         let dir = dir.to_path_buf();
         let flag = is_cancelled.clone();
         let work = move || write(&dir, &snapshot, Some(&state), Some(&flag)).map(|()| snapshot);
         let thread = thread::Builder::new().name("snapshot".into()).spawn(work);
         let thread = Some(thread.map_err(|error| LogError::io("start a thread", error))?);
-        Ok(Writing { thread, is_cancelled })
+        Ok(SnapshotWriteTask { thread, is_cancelled })
     }
 
     /// If the writer thread has just finished, renames the snapshot file into place and returns the snapshot.
@@ -58,13 +58,13 @@ impl Writing {
             return Ok(None);
         };
         let snapshot = thread.join().expect("writing a snapshot does not panic")?;
-        put_in_place(dir, OWN)?;
+        rename_into_place(dir, OWN)?;
         metrics::counter!("cairn_meta_snapshots_written_total").increment(1);
         Ok(Some(snapshot))
     }
 }
 
-impl Drop for Writing {
+impl Drop for SnapshotWriteTask {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
         drop(self.thread.take().map(JoinHandle::join));
@@ -75,7 +75,7 @@ impl Drop for Writing {
 /// state.
 pub(crate) fn replace(dir: &Path, snapshot: &Snapshot, state: Option<&State>) -> Result<(), LogError> {
     write(dir, snapshot, state, None)?;
-    put_in_place(dir, OWN)
+    rename_into_place(dir, OWN)
 }
 
 fn write(
@@ -100,14 +100,14 @@ fn create(
     // Unlink instead of truncating: a thread of a server that has just stopped may still be writing to the old file.
     let _ = fs::remove_file(path);
     let written = File::create_new(path).and_then(|file| {
-        fill(&mut Paced::new(&file, is_cancelled))?;
+        fill(&mut PacedWriter::new(&file, is_cancelled))?;
         file.sync_all()
     });
     written.map_err(|error| LogError::io(format!("write {}", path.display()), error))
 }
 
 /// Saves another member's snapshot file from `input` to `snapshot.received` in `dir`, and decodes it.
-pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<Received, LogError> {
+pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<ReceivedSnapshot, LogError> {
     let path = dir.join(RECEIVED);
     let stored = create(&path, None, |out| io::copy(input, out).map(drop));
     let unusable = |error| LogError::io("read what was sent", io::Error::other(error));
@@ -116,21 +116,21 @@ pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<Received, LogE
     received.inspect_err(|_| drop(fs::remove_file(&path)))
 }
 
-pub(super) fn put_in_place(dir: &Path, name: &str) -> Result<(), LogError> {
+pub(super) fn rename_into_place(dir: &Path, name: &str) -> Result<(), LogError> {
     let path = dir.join(CURRENT);
     // The last close of the old file blocks until its blocks are freed, so keep it open and close it on another thread.
     let old = File::open(&path);
     let renamed = fs::rename(dir.join(name), &path).and_then(|()| File::open(dir)?.sync_all());
-    drop_elsewhere(old);
+    drop_in_background(old);
     renamed.map_err(|error| LogError::io(format!("write {}", path.display()), error))
 }
 
 /// Reads Raft's snapshot record from the head of the snapshot file. Returns an empty snapshot if there is no file.
 pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
     match File::open(dir.join(CURRENT)) {
-        Ok(mut file) => read_head(&mut file).map_err(|error| explain(dir, error)),
+        Ok(mut file) => read_head(&mut file).map_err(|error| to_log_error(dir, error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Snapshot::default()),
-        Err(error) => Err(explain(dir, error.into())),
+        Err(error) => Err(to_log_error(dir, error.into())),
     }
 }
 
@@ -143,13 +143,13 @@ pub(super) fn check_level(dir: &Path) -> Result<(), LogError> {
         read_level(&mut snapshot.data[..].chain(file)).map(drop)
     };
     match peek() {
-        Err(error @ StateError::Level(_)) => Err(explain(dir, error)),
+        Err(error @ StateError::Level(_)) => Err(to_log_error(dir, error)),
         _ => Ok(()),
     }
 }
 
 pub(super) fn load_state(dir: &Path) -> Result<State, LogError> {
-    Ok(read(&dir.join(CURRENT)).map_err(|error| explain(dir, error))?.1)
+    Ok(read(&dir.join(CURRENT)).map_err(|error| to_log_error(dir, error))?.1)
 }
 
 fn read(path: &Path) -> Result<(Snapshot, State), StateError> {
@@ -165,7 +165,7 @@ fn read_head(file: &mut File) -> Result<Snapshot, StateError> {
     head.finish().map(|()| snapshot)
 }
 
-fn explain(dir: &Path, error: StateError) -> LogError {
+fn to_log_error(dir: &Path, error: StateError) -> LogError {
     let path = dir.join(CURRENT).display().to_string();
     match error {
         StateError::Io(why) => LogError::io(format!("read {path}"), io::Error::other(why)),
@@ -178,11 +178,11 @@ fn explain(dir: &Path, error: StateError) -> LogError {
 }
 
 /// Drops a large value on a background thread, or on the calling thread if no thread can be spawned.
-pub(super) fn drop_elsewhere(large: impl Send + 'static) {
+pub(super) fn drop_in_background(large: impl Send + 'static) {
     drop(thread::Builder::new().name("release".into()).spawn(|| drop(large)));
 }
 
-impl Code for Snapshot {
+impl Codec for Snapshot {
     fn encode(&self, out: &mut Vec<u8>) {
         encode_snapshot(out, self);
     }
@@ -194,15 +194,15 @@ impl Code for Snapshot {
 
 /// A file writer that syncs after every `UNSYNCED_BYTES_MAX` bytes and can be cancelled. Used for large files written
 /// next to the Raft log.
-pub(crate) struct Paced<'a> {
+pub(crate) struct PacedWriter<'a> {
     file: &'a File,
     unsynced_bytes: usize,
     is_cancelled: Option<&'a AtomicBool>,
 }
 
-impl<'a> Paced<'a> {
+impl<'a> PacedWriter<'a> {
     pub(crate) fn new(file: &'a File, is_cancelled: Option<&'a AtomicBool>) -> Self {
-        Paced {
+        PacedWriter {
             file,
             unsynced_bytes: 0,
             is_cancelled,
@@ -210,7 +210,7 @@ impl<'a> Paced<'a> {
     }
 }
 
-impl Write for Paced<'_> {
+impl Write for PacedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
             return Err(io::Error::other("the file is no longer wanted"));

@@ -30,7 +30,7 @@ pub struct NodeConfig {
     /// Number of log entries after which a Raft snapshot is taken. Scaled up when the state is large.
     pub snapshot_entries: u64,
     /// Number of log entries retained before the latest snapshot, for lagging followers.
-    pub kept_entries: u64,
+    pub retained_entries: u64,
     /// Whether the member records what it applies, for the audit log. [`take_applied`](super::MetaNode::take_applied)
     /// drains the records.
     pub audit: bool,
@@ -48,7 +48,7 @@ impl NodeConfig {
             run,
             tick: Duration::from_millis(100),
             snapshot_entries: SNAPSHOT_ENTRIES,
-            kept_entries: KEPT_ENTRIES,
+            retained_entries: KEPT_ENTRIES,
             audit: false,
             level: FEATURE_LEVEL,
             planted: Planted::Nothing,
@@ -91,7 +91,7 @@ pub enum MetaAction {
         message: Vec<u8>,
     },
     /// The proposal or read with this ticket has completed with the given result.
-    Answer(Ticket, Answer),
+    Completed(Ticket, RequestOutcome),
     /// The leader or the term has changed.
     Leader {
         /// Member id of the new leader, or 0 if none is known.
@@ -103,7 +103,7 @@ pub enum MetaAction {
 
 /// Record of one change applied to the state machine, for the audit log.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Applied {
+pub enum AppliedChange {
     /// A snapshot has replaced the state.
     Snapshot {
         /// Index of the last log entry that the snapshot covers.
@@ -124,7 +124,7 @@ pub enum Applied {
 
 /// Final result of a proposal or a linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum RequestOutcome {
     /// The command was committed and applied. Holds the result of applying it.
     Applied(Box<Result<Outcome, Refusal>>),
     /// The read may proceed: the local state includes everything that was committed when the read was requested.

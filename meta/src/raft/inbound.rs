@@ -7,7 +7,7 @@ use raft::{Raft, StateRole, Storage};
 
 /// The parts of this member's Raft state that incoming messages are validated against.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Own {
+pub(super) struct LocalRaftState {
     /// The current Raft term.
     term: u64,
     /// Index and term of the last entry known to be committed.
@@ -16,17 +16,17 @@ pub(super) struct Own {
     last: u64,
     /// Whether this member is the leader. Acknowledgements are validated only then: a former leader may have lost
     /// entries that it sent before a restart, and it ignores the responses anyway.
-    leads: bool,
+    is_leader: bool,
 }
 
-impl Own {
-    pub(super) fn of<S: Storage>(raft: &Raft<S>) -> Own {
+impl LocalRaftState {
+    pub(super) fn of<S: Storage>(raft: &Raft<S>) -> LocalRaftState {
         let committed = raft.raft_log.committed;
-        Own {
+        LocalRaftState {
             term: raft.term,
             committed: (committed, raft.raft_log.term(committed).unwrap_or(0)),
             last: raft.raft_log.last_index(),
-            leads: raft.state == StateRole::Leader,
+            is_leader: raft.state == StateRole::Leader,
         }
     }
 
@@ -35,7 +35,7 @@ impl Own {
     ///
     /// A leader has every committed entry, and a follower acknowledges only entries that the leader has sent. So no
     /// correct member sends a message that fails these checks.
-    pub(super) fn contradiction(&self, message: &Message) -> Option<&'static str> {
+    pub(super) fn find_contradiction(&self, message: &Message) -> Option<&'static str> {
         // Only a forwarded read request has term 0. Raft treats other messages with term 0 as local, and validates them
         // less.
         if (message.term == 0) != (message.get_msg_type() == MessageType::MsgReadIndex) {
@@ -46,10 +46,10 @@ impl Own {
             return None;
         }
         match message.get_msg_type() {
-            MessageType::MsgAppend => self.in_entries(message),
-            MessageType::MsgSnapshot => self.in_snapshot(message),
+            MessageType::MsgAppend => self.entries_contradiction(message),
+            MessageType::MsgSnapshot => self.snapshot_contradiction(message),
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
-                (self.leads && message.term == self.term && message.index.max(message.reject_hint) > self.last)
+                (self.is_leader && message.term == self.term && message.index.max(message.reject_hint) > self.last)
                     .then_some("it acknowledges entries that nobody has sent")
             }
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
@@ -59,7 +59,7 @@ impl Own {
         }
     }
 
-    fn in_entries(&self, message: &Message) -> Option<&'static str> {
+    fn entries_contradiction(&self, message: &Message) -> Option<&'static str> {
         let terms = || message.entries.iter().map(|entry| entry.term);
         let first = message.entries.first().map(|entry| entry.index);
         if first.is_some_and(|first| Some(first) != message.index.checked_add(1)) {
@@ -74,7 +74,7 @@ impl Own {
             .then_some("it contradicts what is committed")
     }
 
-    fn in_snapshot(&self, message: &Message) -> Option<&'static str> {
+    fn snapshot_contradiction(&self, message: &Message) -> Option<&'static str> {
         let metadata = message.get_snapshot().get_metadata();
         let mut voters = metadata.get_conf_state().voters.clone();
         voters.sort_unstable();
@@ -100,11 +100,11 @@ mod tests {
 
     use super::*;
 
-    const OWN: Own = Own {
+    const OWN: LocalRaftState = LocalRaftState {
         term: 7,
         committed: (20, 5),
         last: 23,
-        leads: true,
+        is_leader: true,
     };
 
     fn append(place: (u64, u64), entries: &[(u64, u64)]) -> Message {
@@ -128,7 +128,7 @@ mod tests {
             // Before the last committed entry: answered, and not looked at.
             append((3, 1), &[(4, 1)]),
         ] {
-            assert_eq!(OWN.contradiction(&fine), None, "{fine:?}");
+            assert_eq!(OWN.find_contradiction(&fine), None, "{fine:?}");
         }
         for wrong in [
             // Rewrites a committed entry.
@@ -139,11 +139,11 @@ mod tests {
             append((20, 5), &[(21, 7), (22, 6)]),
             append((u64::MAX, 7), &[(1, 7)]),
         ] {
-            assert!(OWN.contradiction(&wrong).is_some(), "{wrong:?}");
+            assert!(OWN.find_contradiction(&wrong).is_some(), "{wrong:?}");
         }
         let mut old = append((20, 5), &[(20, 6)]);
         old.term = 6;
-        assert_eq!(OWN.contradiction(&old), None, "Raft ignores an old term");
+        assert_eq!(OWN.find_contradiction(&old), None, "Raft ignores an old term");
     }
 
     #[test]
@@ -151,11 +151,18 @@ mod tests {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppendResponse);
         (message.term, message.index) = (7, 23);
-        assert_eq!(OWN.contradiction(&message), None);
+        assert_eq!(OWN.find_contradiction(&message), None);
         message.reject_hint = u64::MAX;
-        assert!(OWN.contradiction(&message).is_some());
+        assert!(OWN.find_contradiction(&message).is_some());
         (message.index, message.reject_hint) = (24, 0);
-        assert_eq!(Own { leads: false, ..OWN }.contradiction(&message), None);
-        assert!(OWN.contradiction(&message).is_some());
+        assert_eq!(
+            LocalRaftState {
+                is_leader: false,
+                ..OWN
+            }
+            .find_contradiction(&message),
+            None
+        );
+        assert!(OWN.find_contradiction(&message).is_some());
     }
 }

@@ -43,7 +43,7 @@ fn put_block(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_bytes(bytes);
 }
 
-fn block(reader: &mut Reader<'_>, field: &'static str, limit: usize) -> Result<Bytes, DecodeError> {
+fn read_block(reader: &mut Reader<'_>, field: &'static str, limit: usize) -> Result<Bytes, DecodeError> {
     let count = reader.count(field, limit)?;
     Ok(Bytes::copy_from_slice(reader.bytes(count)?))
 }
@@ -75,8 +75,8 @@ pub fn decode_entry(reader: &mut Reader<'_>) -> Result<Entry, DecodeError> {
     });
     entry.term = reader.u64()?;
     entry.index = reader.u64()?;
-    entry.data = block(reader, "data", COMMAND_BYTES_MAX)?;
-    entry.context = block(reader, "context", CONTEXT_BYTES_MAX)?;
+    entry.data = read_block(reader, "data", COMMAND_BYTES_MAX)?;
+    entry.context = read_block(reader, "context", CONTEXT_BYTES_MAX)?;
     Ok(entry)
 }
 
@@ -131,7 +131,7 @@ pub fn decode_snapshot(reader: &mut Reader<'_>) -> Result<Snapshot, DecodeError>
             ids.push(reader.u64()?);
         }
     }
-    snapshot.data = block(reader, "state", RAFT_MESSAGE_BYTES_MAX)?;
+    snapshot.data = read_block(reader, "state", RAFT_MESSAGE_BYTES_MAX)?;
     Ok(snapshot)
 }
 
@@ -201,7 +201,7 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     message.reject_hint = reader.u64()?;
     message.reject = reader.bool("reject")?;
     message.priority = i64::from_le_bytes(reader.array()?);
-    message.context = block(&mut reader, "context", CONTEXT_BYTES_MAX)?;
+    message.context = read_block(&mut reader, "context", CONTEXT_BYTES_MAX)?;
     let mut entries = Vec::new();
     for _ in 0..reader.count("entries", MESSAGE_ENTRIES_MAX)? {
         entries.push(decode_entry(&mut reader)?);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_tells_itself_does_not_travel() {
+    fn local_messages_are_not_encoded() {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgHup);
         assert_eq!(encode_message(&message), None);

@@ -10,21 +10,23 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-pub use api::{Answer, Applied, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, StepError, Ticket};
+pub use api::{
+    AppliedChange, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, RequestOutcome, StepError, Ticket,
+};
 pub use node::MetaNode;
 use raft::eraftpb::Snapshot;
 
-use crate::log::Stored;
+use crate::log::LogContents;
 use crate::state::model::{Member, State};
 
 /// Returns the initial log contents for a simulated cluster whose `members` all start together.
-pub fn bootstrap(members: BTreeMap<u64, Member>) -> Stored {
+pub fn bootstrap(members: BTreeMap<u64, Member>) -> LogContents {
     bootstrap_with(&State::new(members))
 }
 
 /// Returns the initial log contents for a cluster that starts from `state`.
-pub fn bootstrap_with(state: &State) -> Stored {
-    Stored::bootstrap(Snapshot {
+pub fn bootstrap_with(state: &State) -> LogContents {
+    LogContents::bootstrap(Snapshot {
         data: state.encode().into(),
         ..first_snapshot(state)
     })

@@ -11,12 +11,12 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
 use raft::{RawNode, ReadState, Ready, StateRole};
-use snapshots::Snapshots;
+use snapshots::SnapshotTracker;
 
 use super::api::*;
-use super::inbound::Own;
+use super::inbound::LocalRaftState;
 use super::message::{decode_message, encode_message};
-use super::storage::Mirror;
+use super::storage::LogMirror;
 use crate::limits::*;
 use crate::log::LogStore;
 use crate::state::command::{COMMAND_FORMAT, Command, CommandError, Logged};
@@ -36,7 +36,7 @@ use crate::state::{Outcome, Refusal};
 /// - [`read_index`](Self::read_index): a request for a linearizable read.
 ///
 /// Outputs are `MetaAction`s: send a message, complete a request, or report a leader change. Each request carries a
-/// `Ticket` and gets exactly one `Answer`.
+/// `Ticket` and gets exactly one `RequestOutcome`.
 ///
 /// The owner first feeds any number of inputs. It then calls [`drive`](Self::drive) for as long as that returns true,
 /// and drains [`poll_action`](Self::poll_action) after each call. Inputs that were fed together share one log flush.
@@ -48,17 +48,17 @@ use crate::state::{Outcome, Refusal};
 /// 2. The first `drive` queues the append messages, so that the followers write in parallel with the leader.
 /// 3. The next `drive` writes the entry to the local log and flushes it.
 /// 4. `step` receives the followers' acknowledgements, and the entry commits once a majority has it.
-/// 5. `drive` applies the command to the `State` and queues `Answer::Applied` for the ticket.
+/// 5. `drive` applies the command to the `State` and queues `RequestOutcome::Applied` for the ticket.
 ///
-/// If leadership is lost or the request times out first, the result is `Answer::Unknown`. After a log store error the
-/// node fails all requests in flight and stops permanently.
+/// If leadership is lost or the request times out first, the result is `RequestOutcome::Unknown`. After a log store
+/// error the node fails all requests in flight and stops permanently.
 pub struct MetaNode<L> {
     config: NodeConfig,
-    raw: RawNode<Mirror>,
+    raw: RawNode<LogMirror>,
     log: L,
     state: State,
     applied: u64,
-    audit: Option<Vec<Applied>>,
+    audit: Option<Vec<AppliedChange>>,
     actions: VecDeque<MetaAction>,
     /// The Raft `Ready` that still has to be persisted. The messages that need not wait for durability are already
     /// queued.
@@ -67,16 +67,16 @@ pub struct MetaNode<L> {
     failure: Option<NodeError>,
     failed: bool,
     proposals: BTreeMap<Ticket, u64>,
-    reads: Reads,
+    reads: PendingReads,
     ticks: u64,
     next_tick: Option<Time>,
-    snapshots: Snapshots,
+    snapshots: SnapshotTracker,
     leader: (u64, u64),
     removed: bool,
 }
 
 #[derive(Default)]
-struct Reads {
+struct PendingReads {
     /// Linearizable reads requested since the last `drive`, not yet passed to Raft.
     waiting: Vec<Ticket>,
     /// `ReadIndex` rounds awaiting confirmation by a majority: round number to (deadline in ticks, reads).
@@ -117,7 +117,7 @@ impl<L: LogStore> MetaNode<L> {
         let applied = snapshot.get_metadata().index;
         let conf_state = snapshot.get_metadata().get_conf_state().clone();
         let removed = !snapshot.is_empty() && !conf_state.voters.contains(&config.id);
-        let mirror = Mirror::new(stored, conf_state);
+        let mirror = LogMirror::new(stored, conf_state);
         let is_alone = mirror.conf_state.voters == [config.id];
         let mut raw = RawNode::new(&config.raft(applied), mirror, &logger())?;
         if is_alone {
@@ -125,8 +125,8 @@ impl<L: LogStore> MetaNode<L> {
             raw.campaign()?;
         }
         Ok(MetaNode {
-            audit: config.audit.then(|| vec![Applied::Snapshot { index: applied }]),
-            snapshots: Snapshots::after(log.snapshot_bytes(), &state),
+            audit: config.audit.then(|| vec![AppliedChange::Snapshot { index: applied }]),
+            snapshots: SnapshotTracker::after(log.snapshot_bytes(), &state),
             config,
             raw,
             log,
@@ -137,7 +137,7 @@ impl<L: LogStore> MetaNode<L> {
             failure: None,
             failed: false,
             proposals: BTreeMap::new(),
-            reads: Reads::default(),
+            reads: PendingReads::default(),
             ticks: 0,
             next_tick: None,
             leader: (0, 0),
@@ -183,8 +183,8 @@ impl<L: LogStore> MetaNode<L> {
                 last,
             });
         }
-        if let Some(words) = Own::of(&self.raw.raft).contradiction(message) {
-            return Err(StepError::Contradiction(words));
+        if let Some(reason) = LocalRaftState::of(&self.raw.raft).find_contradiction(message) {
+            return Err(StepError::Contradiction(reason));
         }
         Ok(())
     }
@@ -204,7 +204,7 @@ impl<L: LogStore> MetaNode<L> {
         }
         self.next_tick = Some(now + self.config.tick);
         self.retry_snapshots();
-        self.give_up();
+        self.expire_requests();
         if let Err(error) = self.compact() {
             self.fail(error);
         }
@@ -216,7 +216,7 @@ impl<L: LogStore> MetaNode<L> {
     }
 
     /// Proposes a command that the leader itself issues, without a caller. `time_ms` is Unix time in milliseconds.
-    /// Always completes with an [`Answer`].
+    /// Always completes with a [`RequestOutcome`].
     pub fn propose(&mut self, ticket: Ticket, time_ms: u64, command: Command) {
         self.propose_logged(
             ticket,
@@ -231,8 +231,8 @@ impl<L: LogStore> MetaNode<L> {
     /// Like [`propose`](Self::propose), but takes a `Logged` command, which may name its caller.
     pub fn propose_logged(&mut self, ticket: Ticket, logged: Logged) {
         self.finish_ready();
-        if let Err(answer) = self.try_propose(ticket, &logged) {
-            self.actions.push_back(MetaAction::Answer(ticket, answer));
+        if let Err(outcome) = self.try_propose(ticket, &logged) {
+            self.actions.push_back(MetaAction::Completed(ticket, outcome));
         }
     }
 
@@ -247,13 +247,14 @@ impl<L: LogStore> MetaNode<L> {
         self.state.check_may_propose(command)
     }
 
-    fn try_propose(&mut self, ticket: Ticket, logged: &Logged) -> Result<(), Answer> {
-        self.check_leader().map_err(Answer::Refused)?;
-        let busy = || Answer::Refused(Refusal::new(Code::Busy, "the metadata server is overloaded: try again"));
+    fn try_propose(&mut self, ticket: Ticket, logged: &Logged) -> Result<(), RequestOutcome> {
+        self.check_leader().map_err(RequestOutcome::Refused)?;
+        let busy = || RequestOutcome::Refused(Refusal::new(Code::Busy, "the metadata server is overloaded: try again"));
         if self.proposals.len() >= PROPOSALS_MAX {
             return Err(busy());
         }
-        self.check_may_propose(&logged.command).map_err(Answer::Refused)?;
+        self.check_may_propose(&logged.command)
+            .map_err(RequestOutcome::Refused)?;
         let conf_change = self.conf_change(&logged.command)?;
         if conf_change.as_ref().is_some_and(|change| self.is_own_removal(change)) {
             // A leader never removes itself; only a follower can be removed at any time. Otherwise:
@@ -261,14 +262,14 @@ impl<L: LogStore> MetaNode<L> {
             // 1. The leader of a two-member group commits its own removal.
             // 2. It exits, and its last message is lost.
             // 3. The remaining member still needs two votes.
-            self.hand_over();
-            return Err(Answer::Refused(Refusal::new(
+            self.transfer_leadership();
+            return Err(RequestOutcome::Refused(Refusal::new(
                 Code::MemberChangePending,
                 "this metadata server leads, and another one is to lead before it is removed: try again in a moment",
             )));
         }
         let bytes = logged.encode().map_err(|error| {
-            Answer::Refused(Refusal::new(
+            RequestOutcome::Refused(Refusal::new(
                 Code::InvalidArgument,
                 format!("this can't be written to the log: {error}"),
             ))
@@ -284,7 +285,7 @@ impl<L: LogStore> MetaNode<L> {
             }
         };
         proposed.map_err(|_| busy())?;
-        self.proposals.insert(ticket, self.ticks + ANSWER_TICKS);
+        self.proposals.insert(ticket, self.ticks + REQUEST_TIMEOUT_TICKS);
         Ok(())
     }
 
@@ -294,8 +295,8 @@ impl<L: LogStore> MetaNode<L> {
 
     /// Returns the Raft configuration change for a command that adds or removes a member, and `None` for other
     /// commands. `Err` holds the immediate response if the change is refused or already done.
-    fn conf_change(&self, command: &Command) -> Result<Option<ConfChange>, Answer> {
-        let refused = |refusal| Answer::Refused(refusal);
+    fn conf_change(&self, command: &Command) -> Result<Option<ConfChange>, RequestOutcome> {
+        let refused = |refusal| RequestOutcome::Refused(refusal);
         let (id, kind, is_done) = match command {
             Command::AddMember(add) => {
                 self.state.check_add_member(add).map_err(refused)?;
@@ -316,7 +317,7 @@ impl<L: LogStore> MetaNode<L> {
             _ => return Ok(None),
         };
         if is_done {
-            return Err(Answer::Applied(Box::new(Ok(Outcome::Done))));
+            return Err(RequestOutcome::Applied(Box::new(Ok(Outcome::Done))));
         }
         if self.raw.raft.has_pending_conf() {
             return Err(refused(Refusal::new(
@@ -330,8 +331,8 @@ impl<L: LogStore> MetaNode<L> {
         Ok(Some(change))
     }
 
-    /// Requests a linearizable read. After [`Answer::Readable`], the state includes everything that was committed at
-    /// the time of this call. Always completes with an [`Answer`].
+    /// Requests a linearizable read. After [`RequestOutcome::Readable`], the state includes everything that was
+    /// committed at the time of this call. Always completes with a [`RequestOutcome`].
     pub fn read_index(&mut self, ticket: Ticket) {
         self.finish_ready();
         let refusal = match self.check_leader() {
@@ -344,7 +345,7 @@ impl<L: LogStore> MetaNode<L> {
             Err(refusal) => refusal,
         };
         self.actions
-            .push_back(MetaAction::Answer(ticket, Answer::Refused(refusal)));
+            .push_back(MetaAction::Completed(ticket, RequestOutcome::Refused(refusal)));
     }
 
     fn check_leader(&self) -> Result<(), Refusal> {
@@ -368,7 +369,7 @@ impl<L: LogStore> MetaNode<L> {
 
     /// If this member is the leader, transfers leadership to the most up-to-date active follower. Called before the
     /// member stops.
-    pub fn hand_over(&mut self) {
+    pub fn transfer_leadership(&mut self) {
         self.finish_ready();
         if self.failed || self.raw.raft.state != StateRole::Leader {
             return;
@@ -423,7 +424,7 @@ impl<L: LogStore> MetaNode<L> {
         if had_work {
             return Ok(true);
         }
-        self.ask_for_reads();
+        self.request_read_index();
         if !self.raw.has_ready() {
             return Ok(!self.actions.is_empty());
         }
@@ -442,18 +443,18 @@ impl<L: LogStore> MetaNode<L> {
     }
 
     /// Returns the audit records of everything applied since the last call. Empty unless [`NodeConfig::audit`] is set.
-    pub fn take_applied(&mut self) -> Vec<Applied> {
+    pub fn take_applied(&mut self) -> Vec<AppliedChange> {
         self.audit.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Returns the locally applied state. Reading it is linearizable only after [`Answer::Readable`].
+    /// Returns the locally applied state. Reading it is linearizable only after [`RequestOutcome::Readable`].
     pub fn state(&self) -> &State {
         &self.state
     }
 
     /// Returns whether this member believes that it is the leader and has applied everything committed in earlier
     /// terms.
-    pub fn leads(&self) -> bool {
+    pub fn is_ready_leader(&self) -> bool {
         self.check_leader().is_ok() && self.raw.raft.apply_to_current_term()
     }
 
@@ -516,7 +517,7 @@ impl<L: LogStore> MetaNode<L> {
     fn fail(&mut self, error: NodeError) {
         self.failure = Some(error);
         self.failed = true;
-        self.end_all(&Refusal::new(
+        self.fail_all_requests(&Refusal::new(
             Code::Internal,
             "this metadata server has stopped: see its log",
         ));
@@ -554,7 +555,7 @@ impl<L: LogStore> MetaNode<L> {
         self.send(light.take_messages());
         self.apply(light.take_committed_entries())?;
         self.raw.advance_apply();
-        self.answer_reads();
+        self.complete_reads();
         self.note_leader();
         self.compact()
     }
@@ -591,7 +592,7 @@ impl<L: LogStore> MetaNode<L> {
             }
             if let Some(audit) = &mut self.audit {
                 let events = self.state.events_after(last_event);
-                audit.push(Applied::Command {
+                audit.push(AppliedChange::Command {
                     index: entry.index,
                     logged: Box::new(logged),
                     refused: result.as_ref().err().map(|refusal| refusal.code),
@@ -604,7 +605,7 @@ impl<L: LogStore> MetaNode<L> {
                 .map(|(_, ticket)| Ticket(ticket));
             if let Some(ticket) = ticket.filter(|ticket| self.proposals.remove(ticket).is_some()) {
                 self.actions
-                    .push_back(MetaAction::Answer(ticket, Answer::Applied(Box::new(result))));
+                    .push_back(MetaAction::Completed(ticket, RequestOutcome::Applied(Box::new(result))));
             }
         }
         Ok(())
@@ -637,7 +638,7 @@ impl<L: LogStore> MetaNode<L> {
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.snapshots.offered(message.to, self.ticks);
+                self.snapshots.record_offer(message.to, self.ticks);
             }
             if let Some(bytes) = encode_message(&message) {
                 self.actions.push_back(MetaAction::Send {
@@ -649,7 +650,7 @@ impl<L: LogStore> MetaNode<L> {
     }
 
     /// Fails the proposals and reads whose deadline has passed.
-    fn give_up(&mut self) {
+    fn expire_requests(&mut self) {
         let ticks = self.ticks;
         let refusal = Refusal::new(
             Code::Timeout,
@@ -664,26 +665,28 @@ impl<L: LogStore> MetaNode<L> {
         for ticket in late {
             self.proposals.remove(&ticket);
             self.actions
-                .push_back(MetaAction::Answer(ticket, Answer::Unknown(refusal.clone())));
+                .push_back(MetaAction::Completed(ticket, RequestOutcome::Unknown(refusal.clone())));
         }
         while let Some(round) = self.reads.rounds.first_entry().filter(|round| round.get().0 <= ticks) {
             let (_, tickets) = round.remove();
             self.reads.count -= tickets.len();
             for ticket in tickets {
                 self.actions
-                    .push_back(MetaAction::Answer(ticket, Answer::Refused(refusal.clone())));
+                    .push_back(MetaAction::Completed(ticket, RequestOutcome::Refused(refusal.clone())));
             }
         }
     }
 
-    fn ask_for_reads(&mut self) {
+    fn request_read_index(&mut self) {
         if self.reads.waiting.is_empty() {
             return;
         }
         let tickets = std::mem::take(&mut self.reads.waiting);
         self.reads.last_round += 1;
         let round = self.reads.last_round;
-        self.reads.rounds.insert(round, (self.ticks + ANSWER_TICKS, tickets));
+        self.reads
+            .rounds
+            .insert(round, (self.ticks + REQUEST_TIMEOUT_TICKS, tickets));
         let mut context = Vec::new();
         context.put_u64(self.config.run);
         context.put_u64(round);
@@ -702,7 +705,7 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    fn answer_reads(&mut self) {
+    fn complete_reads(&mut self) {
         let applied = self.applied;
         let (now, later) = std::mem::take(&mut self.reads.confirmed)
             .into_iter()
@@ -711,7 +714,8 @@ impl<L: LogStore> MetaNode<L> {
         let now: Vec<(u64, Vec<Ticket>)> = now;
         for ticket in now.into_iter().flat_map(|(_, tickets)| tickets) {
             self.reads.count -= 1;
-            self.actions.push_back(MetaAction::Answer(ticket, Answer::Readable));
+            self.actions
+                .push_back(MetaAction::Completed(ticket, RequestOutcome::Readable));
         }
     }
 
@@ -724,25 +728,25 @@ impl<L: LogStore> MetaNode<L> {
         self.leader = now;
         self.actions.push_back(MetaAction::Leader { id: now.0, term: now.1 });
         if led {
-            self.end_all(&not_leader());
+            self.fail_all_requests(&not_leader());
         }
     }
 
-    fn end_all(&mut self, refusal: &Refusal) {
+    fn fail_all_requests(&mut self, refusal: &Refusal) {
         let lost = Refusal::new(
             Code::Timeout,
             "the leader changed while this was being done: look what came of it",
         );
         for (ticket, _) in std::mem::take(&mut self.proposals) {
             self.actions
-                .push_back(MetaAction::Answer(ticket, Answer::Unknown(lost.clone())));
+                .push_back(MetaAction::Completed(ticket, RequestOutcome::Unknown(lost.clone())));
         }
         let reads = std::mem::take(&mut self.reads);
         self.reads.last_round = reads.last_round;
         let rounds = reads.rounds.into_values().chain(reads.confirmed);
         for ticket in reads.waiting.into_iter().chain(rounds.flat_map(|(_, tickets)| tickets)) {
             self.actions
-                .push_back(MetaAction::Answer(ticket, Answer::Refused(refusal.clone())));
+                .push_back(MetaAction::Completed(ticket, RequestOutcome::Refused(refusal.clone())));
         }
     }
 }
@@ -754,9 +758,9 @@ fn not_leader() -> Refusal {
 /// Returns a logger that forwards the Raft library's output to `tracing`. Info messages are noise to an operator, so
 /// they are logged at debug level.
 fn logger() -> slog::Logger {
-    struct ToTracing;
+    struct TracingDrain;
 
-    impl slog::Drain for ToTracing {
+    impl slog::Drain for TracingDrain {
         type Ok = ();
         type Err = slog::Never;
 
@@ -770,5 +774,5 @@ fn logger() -> slog::Logger {
         }
     }
 
-    slog::Logger::root(ToTracing, slog::o!())
+    slog::Logger::root(TracingDrain, slog::o!())
 }

@@ -3,21 +3,21 @@
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::log::Stored;
+use crate::log::LogContents;
 
 /// In-memory copy of the log store, which the Raft library reads. `MetaNode` keeps it in sync with the store.
 #[derive(Clone, Debug)]
-pub(super) struct Mirror {
-    pub(super) stored: Stored,
+pub(super) struct LogMirror {
+    pub(super) stored: LogContents,
     pub(super) conf_state: ConfState,
     /// Approximate total size in bytes of the retained log entries.
     bytes: u64,
 }
 
-impl Mirror {
-    pub(super) fn new(stored: Stored, conf_state: ConfState) -> Mirror {
+impl LogMirror {
+    pub(super) fn new(stored: LogContents, conf_state: ConfState) -> LogMirror {
         let bytes = stored.entries.iter().map(size).sum();
-        Mirror {
+        LogMirror {
             stored,
             conf_state,
             bytes,
@@ -71,7 +71,7 @@ fn size(entry: &Entry) -> u64 {
     64 + (entry.data.len() + entry.context.len()) as u64
 }
 
-impl Storage for Mirror {
+impl Storage for LogMirror {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.stored.hard_state.clone(), self.conf_state.clone()))
     }

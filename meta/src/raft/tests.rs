@@ -40,7 +40,7 @@ struct World {
     /// Of 100 messages this many are lost.
     loss: u64,
     dice: Dice,
-    answers: BTreeMap<Ticket, Answer>,
+    answers: BTreeMap<Ticket, RequestOutcome>,
     last_ticket: u64,
     runs: u64,
     /// Values that were proposed, the highest one known to be applied, and what a read must see at least.
@@ -70,7 +70,7 @@ fn register(state: &State) -> u32 {
 fn config(id: u64, run: u64) -> NodeConfig {
     NodeConfig {
         snapshot_entries: 20,
-        kept_entries: 5,
+        retained_entries: 5,
         ..NodeConfig::new(id, run)
     }
 }
@@ -129,12 +129,12 @@ impl World {
                             self.trace = crc32fast::hash(&[&self.trace.to_le_bytes()[..], &message].concat());
                             self.network.push_back((*id, to, message));
                         }
-                        MetaAction::Answer(ticket, answer) => {
-                            if let (Some(floor), Answer::Readable) = (self.reads.get(&ticket), &answer) {
+                        MetaAction::Completed(ticket, answer) => {
+                            if let (Some(floor), RequestOutcome::Readable) = (self.reads.get(&ticket), &answer) {
                                 let seen = register(node.state());
                                 assert!(seen >= *floor, "a read saw {seen} after {floor} was acknowledged");
                             }
-                            if let (Some(value), Answer::Applied(_)) = (self.writes.get(&ticket), &answer) {
+                            if let (Some(value), RequestOutcome::Applied(_)) = (self.writes.get(&ticket), &answer) {
                                 self.acknowledged = self.acknowledged.max(*value);
                             }
                             assert_eq!(self.answers.insert(ticket, answer), None, "one answer for each request");
@@ -180,7 +180,7 @@ impl World {
         let mut leaders = self
             .nodes
             .iter()
-            .filter(|(id, node)| !self.cut.contains(id) && node.leads());
+            .filter(|(id, node)| !self.cut.contains(id) && node.is_ready_leader());
         let leader = leaders.next().map(|(id, _)| *id);
         leader.filter(|_| leaders.next().is_none())
     }
@@ -197,7 +197,7 @@ impl World {
         ticket
     }
 
-    fn answer(&mut self, ticket: Ticket) -> Answer {
+    fn answer(&mut self, ticket: Ticket) -> RequestOutcome {
         self.until("an answer", |world| world.answers.contains_key(&ticket));
         self.answers[&ticket].clone()
     }
@@ -209,8 +209,8 @@ impl World {
             let leader = self.await_leader();
             let ticket = self.send(leader, command.clone());
             match self.answer(ticket) {
-                Answer::Applied(result) => return *result,
-                Answer::Refused(refusal) if refusal.code == Code::InvalidMember => return Err(refusal),
+                RequestOutcome::Applied(result) => return *result,
+                RequestOutcome::Refused(refusal) if refusal.code == Code::InvalidMember => return Err(refusal),
                 _ => self.turn(),
             }
         }
@@ -272,7 +272,7 @@ fn the_old_program_can_start_on_a_log_until_the_level_rises() {
     world.apply(NoteProgram { member: 1, program }).unwrap();
     let new = world.nodes[&1].state().due_version().unwrap();
     let early = world.send(1, new.clone());
-    assert!(matches!(world.answer(early), Answer::Refused(it) if it.code == Code::FeatureLevel));
+    assert!(matches!(world.answer(early), RequestOutcome::Refused(it) if it.code == Code::FeatureLevel));
     (0..20).for_each(|value| world.write(value));
     start_old(&world).unwrap();
     world.apply(RaiseFeatureLevel { level }).unwrap();
@@ -333,7 +333,7 @@ fn a_crash_after_a_snapshot_and_before_the_flush_of_its_commit_index_is_survived
         log.crash(0);
         let every_entry = NodeConfig {
             snapshot_entries: 1,
-            kept_entries: 1,
+            retained_entries: 1,
             ..NodeConfig::new(1, 100 + round)
         };
         world.nodes.insert(1, MetaNode::new(every_entry, log).unwrap());
@@ -367,7 +367,7 @@ fn storm(seed: u64) {
         let leaders: Vec<u64> = world
             .nodes
             .iter()
-            .filter(|(_, node)| node.leads())
+            .filter(|(_, node)| node.is_ready_leader())
             .map(|(id, _)| *id)
             .collect();
         for id in leaders {
@@ -391,7 +391,7 @@ fn storm(seed: u64) {
     let readable = world
         .reads
         .keys()
-        .filter(|ticket| world.answers.get(ticket) == Some(&Answer::Readable))
+        .filter(|ticket| world.answers.get(ticket) == Some(&RequestOutcome::Readable))
         .count();
     assert!(world.acknowledged > 0 && readable > 0, "seed {seed}: nothing was done");
 }
@@ -505,7 +505,7 @@ fn a_leader_hands_over_before_it_is_removed() {
         let other = world.send(leader, raise(2));
         let answer = world.answer(removal);
         assert!(
-            matches!(&answer, Answer::Refused(refusal) if refusal.code == Code::MemberChangePending),
+            matches!(&answer, RequestOutcome::Refused(refusal) if refusal.code == Code::MemberChangePending),
             "{answer:?}"
         );
         world.answer(other);
@@ -544,7 +544,7 @@ fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
     let old = world.await_leader();
     world.write(5);
     world.nodes.get_mut(&old).unwrap().read_index(Ticket(1_000_000));
-    assert_eq!(world.answer(Ticket(1_000_000)), Answer::Readable);
+    assert_eq!(world.answer(Ticket(1_000_000)), RequestOutcome::Readable);
 
     // Cut off, it still believes that it leads; the others have moved on.
     world.cut = vec![old];
@@ -552,15 +552,15 @@ fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
     let lost = world.send(old, raise(77));
     world.write(6);
     let answer = world.answer(Ticket(1_000_001));
-    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}");
+    assert!(matches!(answer, RequestOutcome::Refused(_)), "{answer:?}");
     let answer = world.answer(lost);
-    assert!(matches!(answer, Answer::Unknown(_)), "{answer:?}");
+    assert!(matches!(answer, RequestOutcome::Unknown(_)), "{answer:?}");
     world.cut.clear();
     world.await_equal();
     assert_eq!(register(world.nodes[&old].state()), 6, "what no majority had is gone");
     let follower = (1..=3).find(|id| Some(*id) != world.leader()).unwrap();
     world.nodes.get_mut(&follower).unwrap().read_index(Ticket(1_000_002));
-    let Answer::Refused(refusal) = world.answer(Ticket(1_000_002)) else {
+    let RequestOutcome::Refused(refusal) = world.answer(Ticket(1_000_002)) else {
         panic!("a follower reads")
     };
     assert_eq!(refusal.code, Code::NotLeader);
@@ -572,7 +572,7 @@ fn a_leader_that_is_to_stop_hands_over_at_once() {
     world.init();
     let leader = world.await_leader();
     let before = world.now;
-    world.nodes.get_mut(&leader).unwrap().hand_over();
+    world.nodes.get_mut(&leader).unwrap().transfer_leadership();
     world.until("another leader", |world| {
         world.leader().is_some_and(|now| now != leader)
     });
@@ -596,8 +596,8 @@ fn proposals_in_flight_are_bounded_and_share_flushes() {
     let mut busy = 0;
     for ticket in tickets {
         match world.answer(ticket) {
-            Answer::Applied(result) => assert_eq!(*result, Ok(Outcome::Done)),
-            Answer::Refused(refusal) if refusal.code == Code::Busy => busy += 1,
+            RequestOutcome::Applied(result) => assert_eq!(*result, Ok(Outcome::Done)),
+            RequestOutcome::Refused(refusal) if refusal.code == Code::Busy => busy += 1,
             other => panic!("{other:?}"),
         }
     }
@@ -632,7 +632,7 @@ fn a_text_of_any_length_is_refused_with_words_and_stops_nobody() {
     let larger = world.send(leader, create(&"x".repeat(COMMAND_BYTES_MAX), GIB));
     let answer = world.answer(larger);
     assert!(
-        matches!(&answer, Answer::Refused(refusal) if refusal.code == Code::InvalidArgument),
+        matches!(&answer, RequestOutcome::Refused(refusal) if refusal.code == Code::InvalidArgument),
         "{answer:?}"
     );
     world.write(5);
@@ -650,7 +650,7 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
     let mut answers = vec![];
     let error = loop {
         while let Some(action) = node.poll_action() {
-            if let MetaAction::Answer(ticket, answer) = action {
+            if let MetaAction::Completed(ticket, answer) = action {
                 answers.push((ticket, answer));
             }
         }
@@ -661,17 +661,17 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
         }
     };
     assert!(matches!(error, NodeError::Log(_)), "{error}");
-    while let Some(MetaAction::Answer(ticket, answer)) = node.poll_action() {
+    while let Some(MetaAction::Completed(ticket, answer)) = node.poll_action() {
         answers.push((ticket, answer));
     }
     assert!(
-        matches!(&answers[..], [(Ticket(500), Answer::Unknown(_))]),
+        matches!(&answers[..], [(Ticket(500), RequestOutcome::Unknown(_))]),
         "{answers:?}"
     );
     node.propose(Ticket(501), 0, raise(9).into());
     assert!(matches!(
         node.poll_action(),
-        Some(MetaAction::Answer(Ticket(501), Answer::Refused(_)))
+        Some(MetaAction::Completed(Ticket(501), RequestOutcome::Refused(_)))
     ));
     world.crash(leader);
     world.write(10);

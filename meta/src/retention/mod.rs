@@ -25,15 +25,15 @@ use cairn_proto::time::Time;
 pub(crate) use schedule::slot;
 pub use usage::{Usage, ViewBytes};
 
+pub use crate::backups::due::Queues;
 use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
-pub use crate::offsite::due::Queues;
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::State;
 use crate::state::command::{AdvanceLockClock, Command};
-use crate::state::watchlist::Sweep;
+use crate::state::watchlist::SweepCursor;
 
 /// The inputs to one round of retention planning: what the leader knows at that time.
-pub struct Moment<'a> {
+pub struct PlanInputs<'a> {
     /// The replicated metadata state.
     pub state: &'a State,
     /// Space usage of volumes and snapshots, as reported by the nodes.
@@ -64,9 +64,9 @@ pub struct Plan {
 #[derive(Debug, Default)]
 pub struct Retention {
     scheduler: schedule::Scheduler,
-    unfinished: Sweep<VolumeId>,
-    ageing: Sweep<VolumeId>,
-    locked: Sweep<VolumeId>,
+    unfinished: SweepCursor<VolumeId>,
+    ageing: SweepCursor<VolumeId>,
+    locked: SweepCursor<VolumeId>,
     /// Time up to which elapsed time has been added to the clock that times snapshot locks.
     counted: Time,
     /// The tenant policy for each node: over-quota volumes and public snapshots.
@@ -74,18 +74,18 @@ pub struct Retention {
     /// The full device at which the next search for data to purge starts.
     full_from: DeviceId,
     /// Time before which nothing is planned, because snapshot readers may not have reported to this leader yet.
-    begins: Time,
+    plan_from: Time,
     /// Earliest time for the next purge. Before it, devices may not have reported the space freed by the last purge,
     /// including an earlier leader's.
-    makes_room_from: Time,
+    next_purge_at: Time,
 }
 
 impl Retention {
     /// Creates the retention state for a server that became the leader at `now`.
     pub fn new(now: Time) -> Retention {
         Retention {
-            begins: now + Duration::from_millis(FIRST_REPORTS_MS),
-            makes_room_from: now + Duration::from_millis(ROOM_INTERVAL_MS),
+            plan_from: now + Duration::from_millis(FIRST_REPORTS_MS),
+            next_purge_at: now + Duration::from_millis(ROOM_INTERVAL_MS),
             counted: now,
             ..Retention::default()
         }
@@ -98,8 +98,8 @@ impl Retention {
 
     /// Submits the due scheduled snapshots to `snapshot_jobs`, and returns the deletions and other commands to propose.
     /// Call it about once a second.
-    pub fn plan(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
-        if moment.now < self.begins {
+    pub fn plan(&mut self, moment: &PlanInputs<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
+        if moment.now < self.plan_from {
             return Plan::default();
         }
         let watchlist = moment.state.watchlist();
@@ -108,9 +108,9 @@ impl Retention {
         let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
         commands.extend(self.count_time(moment));
         commands.extend(moment.ended_locks(self.locked.next_of(&watchlist.locked)));
-        if moment.now >= self.makes_room_from && moment.state.settings().purge_when_full {
-            self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
-            commands.extend(moment.make_room(&mut self.full_from));
+        if moment.now >= self.next_purge_at && moment.state.settings().purge_when_full {
+            self.next_purge_at = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
+            commands.extend(moment.free_space(&mut self.full_from));
         }
         Plan {
             commands,
@@ -120,7 +120,7 @@ impl Retention {
 
     /// Returns a command that advances the clock that times snapshot locks, if one is due. A lost step only makes locks
     /// last longer.
-    fn count_time(&mut self, moment: &Moment<'_>) -> Option<Command> {
+    fn count_time(&mut self, moment: &PlanInputs<'_>) -> Option<Command> {
         let passed_ms = moment.now.saturating_since(self.counted).as_millis() as u64;
         let has_locks = !moment.state.watchlist().locked.is_empty();
         if has_locks && passed_ms < LOCK_CLOCK_STEP_MS {

@@ -15,14 +15,14 @@ use crate::state::model::Volume;
 /// Tracks the used bytes of each tenant. Updated incrementally on reports and deletions, so the cost does not depend on
 /// the number of volumes.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
+pub(crate) struct TenantMeter {
     /// Copy of the state's volumes, used to detect deletions. Contains the volume of every group in `groups`.
     seen: Map<VolumeId, Volume>,
     groups: BTreeMap<GroupId, u64>,
     tenants: BTreeMap<String, u128>,
 }
 
-impl Meter {
+impl TenantMeter {
     pub(crate) fn used_bytes(&self, tenant: &str) -> u64 {
         self.tenants
             .get(tenant)
@@ -30,7 +30,7 @@ impl Meter {
     }
 
     /// Records that the existing group `id` uses `bytes` bytes. Caps the value at what the group's views can hold.
-    pub(super) fn heard(&mut self, state: &State, id: GroupId, bytes: u64) {
+    pub(super) fn record(&mut self, state: &State, id: GroupId, bytes: u64) {
         let volume = &state.volumes()[&id.volume];
         if volume.tenant.is_empty() {
             return;
@@ -104,7 +104,7 @@ pub(crate) struct Policies {
     ready: Option<BTreeMap<NodeId, Policy>>,
     next: BTreeMap<NodeId, Policy>,
     /// Volumes that the current round has yet to process.
-    left: Vec<VolumeId>,
+    remaining: Vec<VolumeId>,
 }
 
 impl Policies {
@@ -122,11 +122,11 @@ impl Policies {
             return;
         }
         let is_full = |volume: &Volume| state.tenants().get(&volume.tenant).is_some_and(|it| it.is_full);
-        if self.left.is_empty() {
+        if self.remaining.is_empty() {
             let full = state.tenants().iter().filter(|(_, tenant)| tenant.is_full);
-            self.left
+            self.remaining
                 .extend(full.flat_map(|(name, _)| state.volumes_of_tenant(name)));
-            self.left.extend(
+            self.remaining.extend(
                 state
                     .watchlist()
                     .public
@@ -136,13 +136,13 @@ impl Policies {
         }
         let mut visited = 0;
         while visited < POLICY_GROUPS_MAX
-            && let Some(id) = self.left.pop()
+            && let Some(id) = self.remaining.pop()
         {
             let Some(volume) = state.volumes().get(&id) else {
                 continue;
             };
             visited += usize::from(volume.group_count());
-            let devices = state.groups_of(id).flat_map(|(_, group)| group.named());
+            let devices = state.groups_of(id).flat_map(|(_, group)| group.listed_devices());
             let is_full = is_full(volume);
             let public = Vec::from_iter(volume.public_layers());
             for node in BTreeSet::from_iter(devices.map(|device| state.devices()[device].node)) {
@@ -156,7 +156,7 @@ impl Policies {
                 policy.digest = hasher.finish();
             }
         }
-        if self.left.is_empty() {
+        if self.remaining.is_empty() {
             self.ready = Some(std::mem::take(&mut self.next));
         }
     }
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn a_tenant_is_full_at_once_and_has_room_only_when_all_have_reported() {
         let mut fixture = Fixture::new(3);
-        let mut meter = Meter::default();
+        let mut meter = TenantMeter::default();
         let mut policies = Policies::default();
         for tenant in ["a", "a.b", "a0"].map(String::from) {
             let quotas = Quotas {
@@ -194,7 +194,7 @@ mod tests {
         let index = GroupIndex(0);
         assert!(policies.of(NodeId(1)).is_none());
         for (bytes, is_complete, is_full) in [(9, true, false), (10, false, true), (0, false, true), (9, true, false)] {
-            meter.heard(&fixture.0, GroupId { volume, index }, bytes);
+            meter.record(&fixture.0, GroupId { volume, index }, bytes);
             for command in meter.crossings(&fixture.0, || is_complete) {
                 fixture.apply(command).unwrap();
             }
@@ -206,7 +206,7 @@ mod tests {
             );
             assert_eq!(State::decode(&fixture.0.encode()).as_ref(), Ok(&fixture.0));
         }
-        meter.heard(&fixture.0, GroupId { volume, index }, u64::MAX);
+        meter.record(&fixture.0, GroupId { volume, index }, u64::MAX);
         assert!(meter.used_bytes("a") <= GIB);
     }
 }

@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
-use super::Moment;
+use super::PlanInputs;
 use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
-use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, Selector, UndoImport};
-use crate::state::history::{Kind, Snapshot};
+use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, UndoImport, VolumeRef};
+use crate::state::history::{Snapshot, SnapshotKind};
 use crate::state::model::{Device, DeviceState};
 
 /// A candidate for deletion: a snapshot, or a volume in the trash if the layer is `None`.
 type Victim = (VolumeId, Option<Layer>);
 
-impl Moment<'_> {
+impl PlanInputs<'_> {
     /// Returns commands that undo the imports into volumes `ids` whose clients have gone away.
     pub(super) fn abandoned_imports(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         ids.into_iter().filter_map(|id| {
@@ -54,7 +54,7 @@ impl Moment<'_> {
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
             let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "it has expired".to_string())));
             for (name, schedule) in self.state.snapshot_schedules(volume) {
-                let surplus = self.by_worth(*id, name).skip(schedule.keep as usize);
+                let surplus = self.by_priority(*id, name).skip(schedule.keep as usize);
                 let cause = || format!("schedule `{name}` keeps {}", schedule.keep);
                 outdated.extend(
                     surplus
@@ -72,13 +72,13 @@ impl Moment<'_> {
 
     /// Returns commands that delete just enough for each full device to regain `ROOM_FREE_PERCENT` of free space.
     /// `from` is the device at which the search resumes.
-    pub(super) fn make_room(&self, from: &mut DeviceId) -> Vec<Command> {
+    pub(super) fn free_space(&self, from: &mut DeviceId) -> Vec<Command> {
         let lacking = |device: &Device| {
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
             (device.capacity_bytes / 100 * ROOM_FREE_PERCENT).saturating_sub(free)
         };
         let devices = self.state.devices().iter();
-        let working = devices.filter(|(_, device)| device.state == DeviceState::Active && !device.silent);
+        let working = devices.filter(|(_, device)| device.state == DeviceState::Active && !device.unresponsive);
         let full = BTreeMap::from_iter(working.filter(|(_, device)| lacking(device) > 0));
         // One node may be wrong or compromised, so a second node with a replica of the volume must be full too.
         let is_confirmed = |volume: VolumeId, first: &Device| {
@@ -96,8 +96,8 @@ impl Moment<'_> {
             }
             visited += self.state.groups_on(id).len();
             let mut lacking = lacking(device);
-            let words = self.state.device_message(id);
-            let cause = format!("{words} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
+            let message = self.state.describe_device(id);
+            let cause = format!("{message} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
             for (victim, bytes) in self
                 .victims_on(id)
                 .filter(|((volume, _), _)| is_confirmed(*volume, device))
@@ -126,7 +126,7 @@ impl Moment<'_> {
             // Take only one snapshot per volume at a time, because the space that two would free together is unknown.
             let spare = self.deletable(id).filter(|(layer, snapshot)| {
                 let is_newest = self
-                    .by_worth(id, &snapshot.schedule)
+                    .by_priority(id, &snapshot.schedule)
                     .next()
                     .is_some_and(|it| it.0 == *layer);
                 !snapshot.schedule.is_empty() && !is_newest && !snapshot.is_cloned() && !(self.is_read)(id, *layer)
@@ -137,7 +137,7 @@ impl Moment<'_> {
                 Some(_) if volume.is_retained() || volume.history.locked_until_ms().is_some() => None,
                 Some(stay) => stay.until_ms.map(|_| (stay.since_ms, None, usage(None).new)),
                 // The devices have not carried out the last deletion yet, which may be enough.
-                None if volume.history.is_untold() && !volume.is_held_for_guest() => None,
+                None if volume.history.is_table_pending() && !volume.is_held_for_guest() => None,
                 None => spare.find(|(.., bytes)| *bytes > 0),
             };
             let Some((time_ms, layer, bytes)) = victim.filter(|(.., bytes)| *bytes > 0) else {
@@ -157,12 +157,14 @@ impl Moment<'_> {
     fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
         let volume = &self.state.volumes()[&id];
         let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
-        all.filter(|(_, snapshot)| snapshot.kind == Kind::Kept && !snapshot.may_have_clones && !volume.unclaimed)
+        all.filter(|(_, snapshot)| {
+            snapshot.kind == SnapshotKind::Live && !snapshot.may_have_clones && !volume.unclaimed
+        })
     }
 
     /// Iterates over the snapshots of `schedule` in order of retention priority, newest first. Snapshots identical to a
     /// newer one come last, or a guest that only reads would push out all the distinct ones.
-    fn by_worth(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
+    fn by_priority(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
         let mut different = Vec::<(Layer, &Snapshot)>::new();
         let mut equal = Vec::new();
         for (layer, snapshot) in self.deletable(id).rev().filter(|(_, it)| it.schedule == schedule) {
@@ -185,8 +187,8 @@ impl Moment<'_> {
             }
             .into(),
             None => PurgeVolume {
-                volume: Selector::Id(id),
-                stay: self.state.volumes()[&id].trash,
+                volume: VolumeRef::Id(id),
+                trash_record: self.state.volumes()[&id].trash,
                 cause,
             }
             .into(),

@@ -10,30 +10,30 @@ use std::time::Duration;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
-use super::Moment;
+use super::PlanInputs;
 use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX};
-use crate::snapshot_jobs::{Progress, SnapshotJobs, Wish};
+use crate::snapshot_jobs::{JobRequest, Progress, SnapshotJobs};
 use crate::state::Refusal;
-use crate::state::history::{Details, Kind, RequestId, utc_stamp};
+use crate::state::backups::snapshot_name;
+use crate::state::history::{RequestId, SnapshotKind, SnapshotOptions, utc_stamp};
 use crate::state::model::Volume;
-use crate::state::offsite::snapshot_name;
-use crate::state::watchlist::Sweep;
+use crate::state::watchlist::SweepCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
     /// Scheduled snapshots in progress, each with its deadline.
-    taking: BTreeMap<VolumeId, (Wish, Time)>,
+    in_progress: BTreeMap<VolumeId, (JobRequest, Time)>,
     /// Volumes whose scheduled snapshot has failed and is still due, with the time of the next retry and the error.
     pub(super) failing: BTreeMap<VolumeId, (Time, Refusal)>,
     /// Volume at which the scan for due snapshots resumes, so that failing volumes cannot starve the others.
     cursor: VolumeId,
-    rechecked: Sweep<VolumeId>,
+    rechecked: SweepCursor<VolumeId>,
 }
 
 impl Scheduler {
     /// Starts the scheduled snapshots that are due and polls those in progress. Returns a log message for each one that
     /// has failed.
-    pub(super) fn step(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
+    pub(super) fn step(&mut self, moment: &PlanInputs<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
         let now = moment.now;
         let volumes = moment.state.volumes();
         let mut failures = Vec::new();
@@ -47,20 +47,20 @@ impl Scheduler {
         }
         let ids = moment.state.maybe_scheduled();
         for (visited, id) in ids.range(self.cursor..).chain(ids.range(..self.cursor)).enumerate() {
-            if self.taking.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
+            if self.in_progress.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
                 self.cursor = *id;
                 break;
             }
-            if !self.taking.contains_key(id)
+            if !self.in_progress.contains_key(id)
                 && self.failing.get(id).is_none_or(|(again, _)| *again <= now)
-                && let Some(wish) = due(moment, *id, &volumes[id])
+                && let Some(request) = due(moment, *id, &volumes[id])
             {
-                self.taking
-                    .insert(*id, (wish, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));
+                self.in_progress
+                    .insert(*id, (request, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));
             }
         }
-        self.taking.retain(|id, (wish, until)| {
-            let why = match snapshot_jobs.ask(moment.state, now, None, wish.clone()) {
+        self.in_progress.retain(|id, (request, until)| {
+            let why = match snapshot_jobs.submit(moment.state, now, None, request.clone()) {
                 Progress::Done => return false,
                 Progress::Waiting(_) if now < *until => return true,
                 Progress::Waiting(what) => {
@@ -81,11 +81,11 @@ impl Scheduler {
     }
 }
 
-fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
+fn due(moment: &PlanInputs<'_>, id: VolumeId, volume: &Volume) -> Option<JobRequest> {
     let now_ms = moment
         .unix_ms
         .filter(|_| volume.trash.is_none() && volume.history.import.is_none())?;
-    let request = RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes());
+    let request = RequestId(((u128::from(now_ms) << 64) | u128::from(hash_id(id))).to_be_bytes());
     let backup = moment
         .queues
         .due_backup(moment.state, id, now_ms)
@@ -93,48 +93,53 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
             let name = snapshot_name(&order.store, request);
             (
                 name,
-                Details {
+                SnapshotOptions {
                     freeze,
                     job: Some(Box::new(order)),
-                    ..Details::default()
+                    ..SnapshotOptions::default()
                 },
             )
         });
     // Check backups first: in a large cluster a frequent snapshot is due on every scan and would starve them.
     let (name, details) = backup.or_else(|| due_snapshot(moment, id, volume, now_ms))?;
-    (!(moment.is_in_doubt)(id)).then(|| Wish::Snapshots {
+    (!(moment.is_in_doubt)(id)).then(|| JobRequest::Snapshots {
         names: vec![(id, name)],
-        details: Details { id: request, ..details },
+        details: SnapshotOptions { id: request, ..details },
     })
 }
 
-fn due_snapshot(moment: &Moment<'_>, id: VolumeId, volume: &Volume, now_ms: u64) -> Option<(String, Details)> {
+fn due_snapshot(
+    moment: &PlanInputs<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    now_ms: u64,
+) -> Option<(String, SnapshotOptions)> {
     let (schedule, settings) = moment.state.snapshot_schedules(volume).find(|(name, schedule)| {
         let last = volume
             .history
             .snapshots
             .values()
-            .rfind(|it| it.kind == Kind::Kept && it.schedule == *name);
+            .rfind(|it| it.kind == SnapshotKind::Live && it.schedule == *name);
         let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
         last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
     })?;
     // Truncate the timestamp to whole minutes.
     let name = volume.history.free_name(&format!("auto-{:.13}Z", utc_stamp(now_ms)));
-    let details = Details {
+    let details = SnapshotOptions {
         schedule: schedule.to_string(),
         lock_ms: settings.lock_ms,
         freeze: settings.freeze,
-        ..Details::default()
+        ..SnapshotOptions::default()
     };
     Some((name, details))
 }
 
 /// Hashes a volume id by multiplying it by the golden ratio, which spreads consecutive ids evenly.
-fn scattered(id: VolumeId) -> u64 {
+fn hash_id(id: VolumeId) -> u64 {
     id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 pub(crate) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
-    let shift_ms = ((u128::from(scattered(id)) * u128::from(every_ms)) >> 64) as u64;
+    let shift_ms = ((u128::from(hash_id(id)) * u128::from(every_ms)) >> 64) as u64;
     unix_ms.saturating_add(shift_ms) / every_ms
 }

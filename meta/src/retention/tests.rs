@@ -4,9 +4,9 @@ use cairn_api::Code;
 use cairn_proto::ids::{GroupId, GroupIndex};
 
 use super::*;
-use crate::heal::View;
+use crate::heal::Observations;
 use crate::snapshot_jobs::Action;
-use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, Selector};
+use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, VolumeRef};
 use crate::state::history::tests::{V, clone};
 use crate::state::history::{Import, ImportStep};
 use crate::state::labels::Schedule;
@@ -73,7 +73,7 @@ impl Leader {
             command,
         };
         for _ in 0..8 {
-            let moment = Moment {
+            let moment = PlanInputs {
                 state,
                 usage: &self.usage,
                 queues: &Queues::default(),
@@ -87,7 +87,7 @@ impl Leader {
             for command in plan.commands {
                 state.apply(&logged(command)).unwrap();
             }
-            for action in self.snapshot_jobs.step(state, &mut View::default(), now) {
+            for action in self.snapshot_jobs.step(state, &mut Observations::default(), now) {
                 if let Action::Propose { proposal, command, .. } = action {
                     self.snapshot_jobs.applied(proposal, state.apply(&logged(command)));
                 }
@@ -108,7 +108,7 @@ impl Leader {
         self.fixture.apply(attach("v", 1, false)).unwrap();
         let volume = &self.fixture.0.volumes[&V];
         let detach = Detach {
-            volume: Selector::Id(V),
+            volume: VolumeRef::Id(V),
             generation: volume.generation,
             replicas_equal: true,
             revision: volume.revision,
@@ -135,7 +135,7 @@ impl Leader {
                 },
             )
         });
-        self.usage.heard(&self.fixture.0, &device(1), id, views.collect(), now);
+        self.usage.record(&self.fixture.0, &device(1), id, views.collect(), now);
     }
 
     /// Three scheduled snapshots, and three volumes in the trash. Each frees 20 bytes, but the first volume nothing.
@@ -158,7 +158,7 @@ impl Leader {
 
     /// What is left after a look at the free space: the snapshots, and the ids in the trash.
     fn make_room(&mut self) -> (String, Vec<u64>) {
-        self.fixture.0.volumes.get_mut(&V).unwrap().history.told = true;
+        self.fixture.0.volumes.get_mut(&V).unwrap().history.table_applied = true;
         let snapshots = self.pass(ROOM_INTERVAL_MS);
         (
             snapshots,
@@ -292,7 +292,7 @@ fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
     assert_eq!(leader.pass(46 * HOUR), "mine 0400Z 0500Z");
     leader.clocks_agree = false;
     leader.pass(HOUR);
-    let volume = Selector::Id(V);
+    let volume = VolumeRef::Id(V);
     let name = None;
     leader
         .fixture
@@ -324,7 +324,7 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         leader.import("v", Some(undo), false).unwrap();
         assert_eq!(leader.pass(48 * HOUR), "mine 0000Z undo");
         let head = leader.fixture.0.volumes[&V].layer;
-        let volume = Selector::Id(V);
+        let volume = VolumeRef::Id(V);
         let size_bytes = 3 * GIB;
         assert_eq!(
             leader

@@ -7,7 +7,7 @@ use cairn_proto::time::Time;
 
 use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
-use crate::state::watchlist::Sweep;
+use crate::state::watchlist::SweepCursor;
 
 /// Space used by one view (a snapshot or the volume's head) in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -53,8 +53,8 @@ pub struct Usage {
     devices: BTreeMap<DeviceId, bool>,
     /// For each device, the sizes of replicas that it may still store although their groups no longer need them.
     leaving: BTreeMap<DeviceId, BTreeMap<GroupId, u64>>,
-    sweep: Sweep<GroupId>,
-    pub(crate) tenants: super::policy::Meter,
+    sweep: SweepCursor<GroupId>,
+    pub(crate) tenants: super::policy::TenantMeter,
 }
 
 impl Usage {
@@ -71,20 +71,20 @@ impl Usage {
 
     /// Records the size of each view in the replica of group `id` on `device`. The sizes count for the group only if
     /// the replica is in sync and has no more views than the volume's table allows.
-    pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
+    pub fn record(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
         let Some(group) = state.groups().get(&id) else { return };
         let is_in_sync = group.in_sync.contains(device);
         if !is_in_sync || group.moving.as_ref().is_some_and(|moving| moving.from == *device) {
-            self.note_leaving(
+            self.record_leaving(
                 *device,
                 id,
                 views.iter().map(|(_, bytes)| *bytes).sum::<ViewBytes>().new,
             );
         }
         if is_in_sync && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1 {
-            let before = self.of_group(id).or(self.knows(device).then_some(0));
+            let before = self.of_group(id).or(self.has_full_report(device).then_some(0));
             self.groups.insert(id, views);
-            self.tenants.heard(state, id, self.of_group(id).unwrap_or(0));
+            self.tenants.record(state, id, self.of_group(id).unwrap_or(0));
             let grown = self
                 .of_group(id)
                 .zip(before)
@@ -96,7 +96,7 @@ impl Usage {
     }
 
     /// Records that the replica of group `id`, of `bytes` bytes, may be leaving `device`.
-    pub(crate) fn note_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
+    pub(crate) fn record_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
         let replicas = self.leaving.entry(device).or_default();
         if replicas.len() < LEAVING_REPLICAS_MAX {
             replicas.insert(id, bytes);
@@ -130,18 +130,18 @@ impl Usage {
     }
 
     /// Records that `device` has started a full usage report of all its replicas.
-    pub fn heard_begin(&mut self, device: DeviceId) {
+    pub fn begin_report(&mut self, device: DeviceId) {
         self.devices.entry(device).or_default();
         self.leaving.remove(&device);
     }
 
     /// Records that `device` has finished a full usage report. Ignored if the report's start went to another leader.
-    pub fn heard_end(&mut self, device: DeviceId) {
+    pub fn end_report(&mut self, device: DeviceId) {
         self.devices.entry(device).and_modify(|ended| *ended = true);
     }
 
     /// Whether `device` has completed a usage report of all its replicas.
-    pub fn knows(&self, device: &DeviceId) -> bool {
+    pub fn has_full_report(&self, device: &DeviceId) -> bool {
         self.devices.get(device) == Some(&true)
     }
 
@@ -197,7 +197,7 @@ impl Usage {
                 None => group
                     .in_sync
                     .iter()
-                    .any(|device| self.knows(device))
+                    .any(|device| self.has_full_report(device))
                     .then(ViewBytes::default),
             })
             .sum()
@@ -218,14 +218,14 @@ mod tests {
         let volume = VolumeId(1);
         fixture.apply(create("v", GIB)).unwrap();
         let state = &fixture.0;
-        usage.heard_end(device(1));
+        usage.end_report(device(1));
         assert_eq!(usage.of_volume(state, volume), None);
-        usage.heard_begin(device(1));
-        usage.heard_end(device(1));
+        usage.begin_report(device(1));
+        usage.end_report(device(1));
         assert_eq!(usage.of_volume(state, volume), Some(0));
         for (number, new) in [(1, 5), (2, 5), (9, 70)] {
             let views = [0, 1].map(|layer| (Layer(layer), ViewBytes { new, exclusive: 2 }));
-            usage.heard(
+            usage.record(
                 state,
                 &device(number),
                 GroupId {

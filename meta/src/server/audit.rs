@@ -26,7 +26,7 @@ use super::lock;
 use crate::limits::{
     AUDIT_FILE_BYTES, AUDIT_FILES_KEPT, AUDIT_KEPT_S, AUDIT_LINE_BYTES_MAX, AUDIT_LINES_PER_MINUTE_MAX,
 };
-use crate::raft::Applied;
+use crate::raft::AppliedChange;
 use crate::state::Refusal;
 
 /// Number of bytes at the end of an audit log file that are searched first for its last line.
@@ -37,7 +37,7 @@ pub(crate) struct AuditLog {
     path: PathBuf,
     /// Id of the server's data directory, in hex. Log indexes restart in a new directory, as after a recovery.
     directory: String,
-    shares: Arc<Shares>,
+    rate_limiter: Arc<AuditRateLimiter>,
     file_bytes: u64,
     /// Raft index of the last line written. The cluster's initial state has index 1.
     written: u64,
@@ -51,15 +51,15 @@ pub(crate) struct AuditLog {
 
 /// Per-principal rate limiter that applies while the audit log grows faster than its old files may be deleted.
 #[derive(Debug, Default)]
-pub(crate) struct Shares {
-    is_crowded: AtomicBool,
+pub(crate) struct AuditRateLimiter {
+    is_active: AtomicBool,
     /// End of the current one-minute window, and each principal's number of commands in it.
     minute: Mutex<(Option<Instant>, BTreeMap<String, u32>)>,
 }
 
-impl Shares {
+impl AuditRateLimiter {
     pub(crate) fn take(&self, name: &str, now: Instant) -> Result<(), Refusal> {
-        if !self.is_crowded.load(Ordering::Relaxed) {
+        if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
         }
         let mut minute = lock(&self.minute);
@@ -71,11 +71,11 @@ impl Shares {
         if *count <= AUDIT_LINES_PER_MINUTE_MAX {
             return Ok(());
         }
-        let words = format!("`{name}` has filled its share of the audit log: try again in a minute");
+        let message = format!("`{name}` has filled its share of the audit log: try again in a minute");
         if *count == AUDIT_LINES_PER_MINUTE_MAX + 1 {
-            tracing::warn!("{words}");
+            tracing::warn!("{message}");
         }
-        Err(Refusal::new(Code::Busy, words))
+        Err(Refusal::new(Code::Busy, message))
     }
 }
 
@@ -96,7 +96,7 @@ fn hash(line: &[u8]) -> String {
 }
 
 /// Lists the rotated audit log files `PATH.NUMBER` by number, oldest first.
-fn full_files(path: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+fn rotated_files(path: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let files = fs::read_dir(path.with_file_name("."))?
         .flatten()
         .map(|file| path.with_file_name(file.file_name()));
@@ -121,11 +121,11 @@ fn last_line(file: &File) -> io::Result<Option<(Value, String)>> {
 }
 
 impl AuditLog {
-    pub(crate) fn open(path: &Path, directory: u64, shares: Arc<Shares>) -> io::Result<AuditLog> {
+    pub(crate) fn open(path: &Path, directory: u64, shares: Arc<AuditRateLimiter>) -> io::Result<AuditLog> {
         let mut log = AuditLog {
             path: path.to_path_buf(),
             directory: format!("{directory:016x}"),
-            shares,
+            rate_limiter: shares,
             file_bytes: AUDIT_FILE_BYTES,
             written: 1,
             head: None,
@@ -141,7 +141,7 @@ impl AuditLog {
         self.is_torn = tail(&file, 1)?.last().is_some_and(|byte| *byte != b'\n');
         let mut last = last_line(&file)?;
         if last.is_none()
-            && let Some((_, full)) = full_files(&self.path)?.pop_last()
+            && let Some((_, full)) = rotated_files(&self.path)?.pop_last()
         {
             last = last_line(&File::open(full)?)?;
         }
@@ -154,8 +154,8 @@ impl AuditLog {
 
     /// Appends the `applied` entries that the file does not have yet. A full disk must not stop the server, so a
     /// failure only leaves a gap.
-    pub(crate) fn append(&mut self, applied: Vec<Applied>) {
-        let Some(&(Applied::Snapshot { index } | Applied::Command { index, .. })) = applied.last() else {
+    pub(crate) fn append(&mut self, applied: Vec<AppliedChange>) {
+        let Some(&(AppliedChange::Snapshot { index } | AppliedChange::Command { index, .. })) = applied.last() else {
             return;
         };
         if let Err(error) = self.write(applied) {
@@ -167,7 +167,7 @@ impl AuditLog {
         }
     }
 
-    fn write(&mut self, applied: Vec<Applied>) -> io::Result<()> {
+    fn write(&mut self, applied: Vec<AppliedChange>) -> io::Result<()> {
         // The failed write may have written some of its lines.
         if self.missed > self.written {
             self.find_end()?;
@@ -175,7 +175,7 @@ impl AuditLog {
         let mut text = String::from(if self.is_torn { "\n" } else { "" });
         let mut last = self.written;
         let mut head = self.head.clone();
-        for applied in std::iter::once(Applied::Snapshot { index: self.missed }).chain(applied) {
+        for applied in std::iter::once(AppliedChange::Snapshot { index: self.missed }).chain(applied) {
             let (index, mut line) = line(applied, last);
             if index > last {
                 line["directory"] = json!(self.directory);
@@ -197,7 +197,7 @@ impl AuditLog {
     fn rotate(&self, file: &File) -> io::Result<()> {
         // Sync first, or a power loss could keep the next file but lose the line that its hash chain refers to.
         file.sync_data()?;
-        let number = full_files(&self.path)?
+        let number = rotated_files(&self.path)?
             .pop_last()
             .map_or(1, |(last, _)| last.saturating_add(1));
         let mut name = self.path.clone().into_os_string();
@@ -208,15 +208,15 @@ impl AuditLog {
     }
 
     fn prune(&self, now_s: u64) -> io::Result<()> {
-        let mut files = full_files(&self.path)?;
+        let mut files = rotated_files(&self.path)?;
         while files.len() > AUDIT_FILES_KEPT
             && let Some(oldest) = files.first_entry()
             && now_s.saturating_sub(oldest.get().metadata()?.mtime().cast_unsigned()) >= AUDIT_KEPT_S
         {
             fs::remove_file(oldest.remove())?;
         }
-        self.shares
-            .is_crowded
+        self.rate_limiter
+            .is_active
             .store(files.len() > AUDIT_FILES_KEPT, Ordering::Relaxed);
         Ok(())
     }
@@ -244,7 +244,8 @@ impl AuditChain {
     /// # Errors
     /// Returns a human-readable message if a file cannot be read, the chain is broken, or it lacks `known`.
     pub fn verify(path: &Path, mut known: Option<&str>) -> Result<AuditChain, String> {
-        let full = full_files(path).map_err(|error| format!("can't list the files of {}: {error}", path.display()))?;
+        let full =
+            rotated_files(path).map_err(|error| format!("can't list the files of {}: {error}", path.display()))?;
         let mut chain = AuditChain::default();
         for path in full.into_values().chain([path.to_path_buf()]) {
             chain
@@ -291,10 +292,10 @@ fn is_torn(bytes: &[u8]) -> bool {
     serde_json::from_slice::<Value>(start).is_err_and(|error| error.is_eof())
 }
 
-fn line(applied: Applied, last: u64) -> (u64, Value) {
+fn line(applied: AppliedChange, last: u64) -> (u64, Value) {
     match applied {
-        Applied::Snapshot { index } => (index, json!({ "index": index, "gap_from": last + 1 })),
-        Applied::Command {
+        AppliedChange::Snapshot { index } => (index, json!({ "index": index, "gap_from": last + 1 })),
+        AppliedChange::Command {
             index,
             logged,
             refused,
@@ -321,7 +322,7 @@ mod tests {
     use super::*;
     use crate::state::command::{Logged, RaiseFeatureLevel};
 
-    fn command(index: u64) -> Applied {
+    fn command(index: u64) -> AppliedChange {
         let logged = Box::new(Logged {
             time_ms: 0,
             by: None,
@@ -330,7 +331,7 @@ mod tests {
             }
             .into(),
         });
-        Applied::Command {
+        AppliedChange::Command {
             index,
             logged,
             refused: None,
@@ -342,7 +343,7 @@ mod tests {
     fn a_flood_pushes_no_young_file_out_and_the_chain_runs_through_files_and_recoveries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
-        let shares = Arc::<Shares>::default();
+        let shares = Arc::<AuditRateLimiter>::default();
         let now = Instant::now();
         let start = |directory| AuditLog {
             file_bytes: 1,
@@ -400,11 +401,11 @@ mod tests {
         let path = dir.path().join("audit");
         AuditLog::open(&path, 1, Arc::default())
             .unwrap()
-            .append(vec![Applied::Snapshot { index: 1 }, command(2)]);
+            .append(vec![AppliedChange::Snapshot { index: 1 }, command(2)]);
         // A crash tears the next line.
         open(&path).unwrap().write_all(b"{\"index\":3").unwrap();
         let mut log = AuditLog::open(&path, 1, Arc::default()).unwrap();
-        log.append(vec![command(2), command(3), Applied::Snapshot { index: 9 }]);
+        log.append(vec![command(2), command(3), AppliedChange::Snapshot { index: 9 }]);
         log.path = "/dev/full".into();
         log.append(vec![command(10)]);
         log.path.clone_from(&path);

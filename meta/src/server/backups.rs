@@ -8,13 +8,13 @@ use std::{fs, io};
 
 use cairn_api::ProblemCode;
 use cairn_api::admin::Problem;
-use cairn_trust::whole_file;
+use cairn_trust::atomic_file;
 
 use super::driver::{Handle, unix_ms};
-use crate::backup::Backup;
 use crate::config::MetaConfig;
 use crate::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_OLD_S, BACKUPS_KEPT_S};
-use crate::log::snapshot_file::Paced;
+use crate::log::snapshot_file::PacedWriter;
+use crate::metadata_backup::Backup;
 use crate::server::lock;
 
 const DAY_S: u64 = 86_400;
@@ -46,7 +46,7 @@ impl Backups {
     }
 
     /// Writes a metadata backup every hour. Returns only if this server has been superseded by a recovery.
-    pub(crate) async fn keep(self: Arc<Backups>, handle: Handle) {
+    pub(crate) async fn run(self: Arc<Backups>, handle: Handle) {
         loop {
             tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
             // A server that is superseded, behind or partitioned would stamp an old state with the current time. Doubts
@@ -54,11 +54,11 @@ impl Backups {
             if handle.succession.is_superseded() {
                 return;
             }
-            let state = handle.look(|world| {
+            let state = handle.read_local(|world| {
                 let is_current =
                     world.status.leader != 0 && world.state.cluster().is_some() && world.check_ids_are_new().is_ok();
                 // A clock that is far ahead would make all earlier backups seem too old.
-                let now_ms = world.clocks().passed_ms();
+                let now_ms = world.clocks().expiry_ms();
                 Ok((is_current && !world.state.is_recovering()).then(|| Backup {
                     time_ms: now_ms,
                     state: world.state.clone(),
@@ -103,7 +103,9 @@ impl Backups {
 
     fn store_in(&self, dir: &Path, now_s: u64, backup: &Backup) -> io::Result<()> {
         let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
-        whole_file::write_with(&path(now_s), 0o600, &|file| backup.write(&mut Paced::new(file, None)))?;
+        atomic_file::write_with(&path(now_s), 0o600, &|file| {
+            backup.write(&mut PacedWriter::new(file, None))
+        })?;
         let mut periods = BTreeSet::new();
         // Keep the oldest backup of each period: it may be the last one before a disaster.
         for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {

@@ -14,21 +14,21 @@ use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::planted::Planted;
-use cairn_trust::{Authority, Credential, Role, Roles, draw_key, random};
+use cairn_trust::{Authority, Credential, Role, Roles, generate_key, random};
 
 use super::driver::unix_ms;
 use super::{MetaError, check_address, new_directory};
-use crate::backup::Backup;
 use crate::log::sled::{Identity, SledLogStore};
-use crate::log::{LogError, Stored, file, snapshot_file};
+use crate::log::{LogContents, LogError, file, snapshot_file};
+use crate::metadata_backup::Backup;
 use crate::raft::{MetaNode, NodeConfig, first_snapshot};
 use crate::state::State;
 use crate::state::access::Caller;
-use crate::state::codec::Code;
+use crate::state::codec::Codec;
 use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
 use crate::state::model::Member;
-use crate::state::principals::Profile;
-use crate::state::recovery::{ReadmitPrincipal, Restart};
+use crate::state::principals::PrincipalProfile;
+use crate::state::recovery::{ReadmitPrincipal, RecoveryParams};
 use crate::state::root::{RootChange, RotateRoot};
 
 /// Name of the file with the server's member and directory ids, stored next to the initial snapshot. The first start
@@ -93,7 +93,7 @@ impl Bootstrap {
     pub fn recover(mut self, old: Backup) -> Result<Bootstrap, MetaError> {
         // Wait for the next second, because incarnations created within one second are ordered randomly.
         std::thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
-        let restart = Restart {
+        let restart = RecoveryParams {
             cluster: self.cluster,
             incarnation: new_incarnation(),
             members: self.state.members,
@@ -126,7 +126,7 @@ impl Bootstrap {
         let owner = credential.owner().map_err(MetaError::Config)?;
         let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
         if credential.cluster_key.is_some() {
-            self.take_roots(credential)?;
+            self.merge_roots(credential)?;
             command.profile.roles = command.profile.roles.with(Role::Meta);
         }
         self.apply(command.into())
@@ -134,7 +134,7 @@ impl Bootstrap {
 
     /// Merges the root key history from `file`, the credential with the cluster key, which may be newer than the
     /// recovered state.
-    fn take_roots(&mut self, file: &Credential) -> Result<(), MetaError> {
+    fn merge_roots(&mut self, file: &Credential) -> Result<(), MetaError> {
         let root = &mut self.state.root;
         let new = Authority::new(self.cluster, &self.key);
         if root.former.contains(&new.root().public()) {
@@ -180,7 +180,7 @@ impl Bootstrap {
     /// # Errors
     /// The name, the roles or the hosts are invalid.
     pub fn principal(&mut self, name: &str, roles: &[Role], hosts: &[String]) -> Result<Credential, MetaError> {
-        self.principal_with_key(draw_key(), name, roles, hosts)
+        self.principal_with_key(generate_key(), name, roles, hosts)
     }
 
     /// Like [`principal`](Self::principal), but with a key supplied by the caller.
@@ -197,15 +197,15 @@ impl Bootstrap {
         self.apply(Command::from(CreatePrincipal {
             name: name.to_string(),
             key: key.public().fingerprint(),
-            profile: Profile {
+            profile: PrincipalProfile {
                 roles: Roles::of(roles),
                 hosts: hosts.to_vec(),
-                ..Profile::default()
+                ..PrincipalProfile::default()
             },
             lifetime_ms: None,
             replace: false,
             force: false,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
         }))?;
         let authority = Authority::new(self.cluster, &self.key);
         Ok(Credential {
@@ -244,7 +244,7 @@ impl Bootstrap {
     /// Fails in the same cases as [`store`](Self::store).
     pub fn store_member(&self, id: u64, dir: &Path) -> Result<(), MetaError> {
         if is_used(dir) {
-            return Err(MetaError::Created(dir.to_path_buf()));
+            return Err(MetaError::AlreadyExists(dir.to_path_buf()));
         }
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.and_then(|()| File::open(dir.join(".."))?.sync_all())
@@ -336,11 +336,11 @@ pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError>
     };
     if log.identity().is_none() {
         let damaged = || LogError::damaged(path.display().to_string());
-        let (id, directory) = Code::decode(&mut Reader::new(&bytes)).map_err(|_| damaged())?;
+        let (id, directory) = Codec::decode(&mut Reader::new(&bytes)).map_err(|_| damaged())?;
         let first = Some(snapshot_file::load_head(dir)?).filter(|snapshot| !snapshot.is_empty());
         log.initialise(
             Identity { id, directory },
-            &Stored::bootstrap(first.ok_or_else(damaged)?),
+            &LogContents::bootstrap(first.ok_or_else(damaged)?),
         )?;
     }
     fs::remove_file(&path)
@@ -358,7 +358,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, create};
 
     #[test]
-    fn a_survivor_tells_only_what_it_knows_to_be_committed() {
+    fn a_survivor_reports_only_what_it_knows_to_be_committed() {
         let mut state = Fixture::new(3).0;
         // A server that is alone would commit all that it has.
         let member = state.members[&1].clone();

@@ -11,7 +11,7 @@ use cairn_api::ProblemCode;
 use cairn_api::admin::Problem;
 use cairn_proto::units::utc;
 
-use super::driver::{World, unix_ms};
+use super::driver::{Context, unix_ms};
 use crate::limits::CLOCK_TOLERANCE_MS;
 
 /// The metadata servers' wall clocks, as known to one server. All values are Unix times in milliseconds.
@@ -43,7 +43,7 @@ impl Clocks {
     }
 
     /// Returns the time to use for expiry checks. Without a majority it is the earliest reading.
-    pub(crate) fn passed_ms(&self) -> u64 {
+    pub(crate) fn expiry_ms(&self) -> u64 {
         self.agreed_ms()
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::min))
     }
@@ -83,22 +83,22 @@ fn agree(one: u64, other: u64) -> bool {
     one.abs_diff(other) <= CLOCK_TOLERANCE_MS
 }
 
-impl World<'_> {
+impl Context<'_> {
     /// Returns this server's wall clock and the clocks of the members that have recently sent a message.
     pub(crate) fn clocks(&self) -> Clocks {
-        let heard = self.state.members().keys().filter_map(|id| {
+        let recent = self.state.members().keys().filter_map(|id| {
             let seen = self
-                .soft
+                .leader
                 .members
                 .get(id)
-                .filter(|_| self.soft.is_member_alive(*id, self.now))?;
-            let since_ms = self.now.saturating_since(seen.heard).as_millis() as u64;
+                .filter(|_| self.leader.is_member_alive(*id, self.now))?;
+            let since_ms = self.now.saturating_since(seen.last_seen).as_millis() as u64;
             Some((*id, seen.unix_ms.saturating_add(since_ms)))
         });
         let own = unix_ms();
         Clocks {
             own,
-            readings: heard.chain([(self.status.id, own)]).collect(),
+            readings: recent.chain([(self.status.id, own)]).collect(),
             members: self.state.members().len(),
         }
     }
@@ -122,12 +122,12 @@ mod tests {
     fn a_majority_overrules_the_leader_and_without_one_nothing_ends_early() {
         for (days, wrong) in [([7, 5, 5], "1 is 172800 s ahead"), ([5, 3, 5], "2 is 172800 s behind")] {
             let clocks = of_three(&days);
-            assert_eq!((clocks.stamp_ms(), clocks.passed_ms()), (5 * DAY, 5 * DAY));
+            assert_eq!((clocks.stamp_ms(), clocks.expiry_ms()), (5 * DAY, 5 * DAY));
             assert!(matches!(&clocks.problems()[..], [only] if only.message.contains(wrong)));
         }
         let split = of_three(&[5, 7]);
         assert_eq!(
-            (split.agreed_ms(), split.stamp_ms(), split.passed_ms()),
+            (split.agreed_ms(), split.stamp_ms(), split.expiry_ms()),
             (None, 7 * DAY, 5 * DAY)
         );
         assert!(split.problems()[0].message.contains("disagree"));

@@ -19,14 +19,14 @@ use crate::state::nodes::Hardware;
 pub(crate) struct Disks {
     /// Hardware details that are not in the replicated state yet. If their proposal is lost, the next heartbeat
     /// supplies them again.
-    news: BTreeMap<DeviceId, Hardware>,
+    pending: BTreeMap<DeviceId, Hardware>,
     /// For each requested locator LED: the time until which it stays on, and the node's response.
-    lights: BTreeMap<DeviceId, (Time, Option<internal::SlotLight>)>,
+    leds: BTreeMap<DeviceId, (Time, Option<internal::SlotLight>)>,
 }
 
 impl Disks {
     /// Records the hardware details that a node reports for device `id`, if they differ from the state.
-    pub(crate) fn heard(&mut self, state: &State, id: DeviceId, said: Option<&internal::Hardware>) {
+    pub(crate) fn record_hardware(&mut self, state: &State, id: DeviceId, said: Option<&internal::Hardware>) {
         let Some(said) = said else { return };
         let hardware = Hardware {
             path: printable(&said.path),
@@ -37,48 +37,51 @@ impl Disks {
             size_bytes: said.size_bytes,
             iops: said.iops,
         };
-        if state.device(&id).is_ok_and(|known| known.life.hardware != hardware) {
-            self.news.insert(id, hardware);
+        if state
+            .device(&id)
+            .is_ok_and(|known| known.attributes.hardware != hardware)
+        {
+            self.pending.insert(id, hardware);
         }
     }
 
     /// Returns a command that records pending hardware details, if there are any.
     pub(crate) fn due(&mut self) -> Option<Command> {
-        let devices: BTreeMap<_, _> = std::iter::from_fn(|| self.news.pop_first())
+        let devices: BTreeMap<_, _> = std::iter::from_fn(|| self.pending.pop_first())
             .take(HARDWARE_NOTES_MAX)
             .collect();
         (!devices.is_empty()).then(|| NoteHardware { devices }.into())
     }
 
     /// Switches the locator LED of device `id` on or off. Returns the node's response once there is one.
-    pub(crate) fn switch(&mut self, id: DeviceId, on: bool, now: Time) -> Option<internal::SlotLight> {
-        let answer = self.lights.remove(&id).and_then(|(_, answer)| answer);
+    pub(crate) fn switch_led(&mut self, id: DeviceId, on: bool, now: Time) -> Option<internal::SlotLight> {
+        let response = self.leds.remove(&id).and_then(|(_, response)| response);
         // Drop a failed request once it has been reported, so that the next command retries.
-        if on && answer.as_ref().is_none_or(|answer| answer.trouble.is_empty()) {
-            self.lights
-                .insert(id, (now + Duration::from_millis(LOCATE_MS), answer.clone()));
+        if on && response.as_ref().is_none_or(|response| response.trouble.is_empty()) {
+            self.leds
+                .insert(id, (now + Duration::from_millis(LOCATE_MS), response.clone()));
         }
-        answer.filter(|_| on)
+        response.filter(|_| on)
     }
 
     /// Records the responses `said` from `node` about locator LEDs, and returns its devices whose LEDs should be on.
-    pub(crate) fn lights_of(
+    pub(crate) fn sync_leds(
         &mut self,
         state: &State,
         node: NodeId,
         said: &[internal::SlotLight],
         now: Time,
     ) -> Vec<internal::DeviceId> {
-        self.lights.retain(|_, (until, _)| *until > now);
+        self.leds.retain(|_, (until, _)| *until > now);
         let is_own = |id: &DeviceId| state.device(id).is_ok_and(|device| device.node == node);
         let mut wanted = Vec::new();
-        for (id, (_, answer)) in self.lights.iter_mut().filter(|(id, _)| is_own(id)) {
+        for (id, (_, response)) in self.leds.iter_mut().filter(|(id, _)| is_own(id)) {
             let device = Some(internal::DeviceId::from(*id));
             let trouble = said
                 .iter()
                 .find(|light| light.device == device)
                 .map(|light| printable(&light.trouble));
-            *answer = trouble.map(|trouble| internal::SlotLight { device, trouble });
+            *response = trouble.map(|trouble| internal::SlotLight { device, trouble });
             wanted.push((*id).into());
         }
         wanted

@@ -1,7 +1,7 @@
 //! The driver: the single thread that owns the Raft node, the replicated state and the leader's soft state. Everything
 //! that touches them runs here, one event at a time.
 //!
-//! `Driver` owns the `MetaNode`, the `Soft` state, the `Transport` to the other members, the audit log, and the
+//! `Driver` owns the `MetaNode`, the `Leader` state, the `Transport` to the other members, the audit log, and the
 //! callbacks of all proposals and reads in flight. Other threads send it an `Event` through a `Handle`: a Raft message,
 //! a proposal, a linearizable read, a local read, or a control signal. Its outputs are Raft messages, responses to
 //! callers, snapshot tasks for holders, audit lines and metrics.
@@ -9,7 +9,7 @@
 //! Each iteration of `Driver::run`:
 //! 1. Waits for an event or for Raft's next timeout.
 //! 2. Handles queued events for a bounded time, so that they share one flush. Raft messages go first; callers' requests
-//!    wait in `Turns`, which gives each key equal time.
+//!    wait in `FairQueue`, which gives each key equal time.
 //! 3. Ticks Raft and runs periodic work, such as healing, retention and metrics.
 //! 4. Runs the snapshot scheduler and the Raft node until both are idle, and carries out their actions.
 //!
@@ -18,7 +18,7 @@
 //! 2. On the caller's turn, the driver checks that it is the leader, builds the command with the handler's `make`
 //!    closure, and proposes it under a new `Ticket`.
 //! 3. The node flushes, replicates and applies the entry. The driver publishes new revocations and audit lines.
-//! 4. The node emits `MetaAction::Answer` for the ticket. The driver runs the handler's `then` closure, and sends the
+//! 4. The node emits `MetaAction::Completed` for the ticket. The driver runs the handler's `then` closure, and sends the
 //!    result back to the handler.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,15 +31,15 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
 use cairn_trust::pool::{Charge, Pool};
-use cairn_wire::histogram::Seconds;
+use cairn_wire::histogram::DurationHistogram;
 use tokio::sync::{oneshot, watch};
 use tonic::Status;
 
 use super::audit::AuditLog;
-use super::soft::{SeenMember, Soft};
+use super::fair_queue::FairQueue;
+use super::leader::{Leader, SeenMember};
 use super::succession::Succession;
 use super::transport::Transport;
-use super::turns::Turns;
 use crate::api::status;
 use crate::heal;
 use crate::limits::{
@@ -47,8 +47,8 @@ use crate::limits::{
     SURVEY_INTERVAL_MS, TURN_MS,
 };
 use crate::log::sled::SledLogStore;
-use crate::log::snapshot_file::Received;
-use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, StepError, Ticket};
+use crate::log::snapshot_file::ReceivedSnapshot;
+use crate::raft::{MetaAction, MetaNode, MetaStatus, NodeError, RequestOutcome, StepError, Ticket};
 use crate::snapshot_jobs::{Action, Proposal};
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
@@ -93,18 +93,18 @@ impl From<Failure> for Status {
 
 /// The context of a request on the driver thread: the replicated state, the leader's in-memory state, the Raft status
 /// and the current time.
-pub(crate) struct World<'a> {
+pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
-    pub(crate) soft: &'a mut Soft,
+    pub(crate) leader: &'a mut Leader,
     pub(crate) status: MetaStatus,
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     pub(crate) now: Time,
 }
 
-impl World<'_> {
+impl Context<'_> {
     /// Fails unless this server is the leader and is ready to serve.
-    pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
-        if self.leads {
+    pub(crate) fn check_leader(&self) -> Result<(), Refusal> {
+        if self.is_leader {
             return Ok(());
         }
         if self.status.leader == self.status.id {
@@ -120,10 +120,10 @@ impl World<'_> {
     }
 }
 
-type Make = Box<dyn FnOnce(&mut World<'_>) -> Result<Command, Refusal> + Send>;
-type Then = Box<dyn FnOnce(Result<Outcome, Failure>, &mut World<'_>) + Send>;
-type Query = Box<dyn FnOnce(Result<&mut World<'_>, Failure>) + Send>;
-type Look = Box<dyn FnOnce(&mut World<'_>) + Send>;
+type CommandBuilder = Box<dyn FnOnce(&mut Context<'_>) -> Result<Command, Refusal> + Send>;
+type OnApplied = Box<dyn FnOnce(Result<Outcome, Failure>, &mut Context<'_>) + Send>;
+type Query = Box<dyn FnOnce(Result<&mut Context<'_>, Failure>) + Send>;
+type LocalRead = Box<dyn FnOnce(&mut Context<'_>) + Send>;
 
 pub(crate) enum Event {
     /// A Raft message from another metadata server.
@@ -138,24 +138,24 @@ pub(crate) enum Event {
         bytes: Vec<u8>,
     },
     /// A Raft snapshot download has finished: the message that offered the snapshot, and the result.
-    Fetched(Vec<u8>, Result<Received, Status>),
+    SnapshotFetched(Vec<u8>, Result<ReceivedSnapshot, Status>),
     /// A request to propose a command: the caller, a closure that builds the command on the driver thread, and a
     /// callback for the outcome.
-    Propose(Caller, Make, Then),
+    Propose(Caller, CommandBuilder, OnApplied),
     /// A linearizable read, with the caller's key (`None` for the server's own reads).
     Read(Option<Fingerprint>, Query),
     /// A read of this server's local state, which may be stale.
-    Look(Look),
-    /// A `Propose`, `Read` or `Look` from the caller with this key, to be queued for fair scheduling.
-    Of(Fingerprint, Box<Event>),
+    LocalRead(LocalRead),
+    /// A `Propose`, `Read` or `LocalRead` from the caller with this key, to be queued for fair scheduling.
+    FromCaller(Fingerprint, Box<Event>),
     /// The connection to the Raft member with this id has failed.
     Unreachable(u64),
     /// The Raft member with this id was found at this address.
-    Found(u64, String),
+    MemberLocated(u64, String),
     /// Another metadata server has rejected this one as a member of the cluster.
     Rejected(Refusal),
     /// Requests a transfer of leadership to another server.
-    HandOver,
+    TransferLeadership,
     /// Requests that the driver thread exit.
     Stop,
 }
@@ -173,7 +173,7 @@ pub(crate) struct Handle {
     pools: Arc<Pools>,
     pub(crate) rejections: Rejections,
     pub(crate) succession: Arc<Succession>,
-    pub(crate) audit_shares: Arc<super::audit::Shares>,
+    pub(crate) audit_limiter: Arc<super::audit::AuditRateLimiter>,
     /// Set to true when the process shuts down, which ends all streams.
     stopping: Arc<watch::Sender<bool>>,
 }
@@ -183,7 +183,7 @@ pub(crate) struct Handle {
 struct Pools {
     proposals: Pool<Fingerprint>,
     reads: Pool<Fingerprint>,
-    looks: Pool<Fingerprint>,
+    local_reads: Pool<Fingerprint>,
 }
 
 fn overloaded() -> Refusal {
@@ -200,11 +200,11 @@ pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
             pools: Arc::new(Pools {
                 proposals: Pool::new(PROPOSALS_MAX),
                 reads: Pool::new(READS_MAX),
-                looks: Pool::new(LOOKS_MAX),
+                local_reads: Pool::new(LOOKS_MAX),
             }),
             rejections: Rejections::default(),
             succession: Arc::new(succession),
-            audit_shares: Arc::default(),
+            audit_limiter: Arc::default(),
             stopping: Arc::default(),
         },
         receiver,
@@ -213,7 +213,7 @@ pub(crate) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
 
 impl Handle {
     /// Enqueues `event` without blocking. Fails if the queue is full or the driver has exited.
-    pub(crate) fn offer(&self, event: Event) -> Result<(), Refusal> {
+    pub(crate) fn try_send(&self, event: Event) -> Result<(), Refusal> {
         self.events.try_send(event).map_err(|error| match error {
             TrySendError::Full(_) => overloaded(),
             TrySendError::Disconnected(_) => {
@@ -228,11 +228,13 @@ impl Handle {
     }
 
     /// Begins shutdown: tries to transfer leadership, waits briefly for that, and then ends all streams.
-    pub(crate) async fn wind_down(&self) {
+    pub(crate) async fn begin_shutdown(&self) {
         // If the driver is overloaded or gone, the other members elect a leader after their timeout.
-        let _ = self.offer(Event::HandOver);
+        let _ = self.try_send(Event::TransferLeadership);
         for _ in 0..HAND_OVER_CHECKS {
-            let leads = self.look(|world| Ok(world.leads && world.status.peers.len() > 1)).await;
+            let leads = self
+                .read_local(|world| Ok(world.is_leader && world.status.peers.len() > 1))
+                .await;
             if !matches!(leads, Ok(true)) {
                 break;
             }
@@ -252,60 +254,62 @@ impl Handle {
     pub(crate) async fn propose<T: Send + 'static>(
         &self,
         by: Caller,
-        make: impl FnOnce(&mut World<'_>) -> Result<Command, Refusal> + Send + 'static,
-        then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
+        make: impl FnOnce(&mut Context<'_>) -> Result<Command, Refusal> + Send + 'static,
+        then: impl FnOnce(Outcome, &mut Context<'_>) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
-        let place = self.place_in(&self.pools.proposals)?;
-        let then: Then = Box::new(move |outcome, world| {
+        let place = self.reserve_slot(&self.pools.proposals)?;
+        let then: OnApplied = Box::new(move |outcome, world| {
             drop(place);
             // The caller may have timed out or disconnected.
             let _ = sender.send(outcome.map(|outcome| then(outcome, world)));
         });
-        self.ask(Event::Propose(by, Box::new(make), then), receiver).await
+        self.request(Event::Propose(by, Box::new(make), then), receiver).await
     }
 
     /// Runs `query` on the driver thread as a linearizable read.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        query: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
+        query: impl FnOnce(&mut Context<'_>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
-        let place = self.place_in(&self.pools.reads)?;
+        let place = self.reserve_slot(&self.pools.reads)?;
         let query: Query = Box::new(move |world| {
             drop(place);
             let result = world.and_then(|world| query(world).map_err(Failure::from));
             let _ = sender.send(result);
         });
-        self.ask(Event::Read(self.caller, query), receiver).await
+        self.request(Event::Read(self.caller, query), receiver).await
     }
 
-    /// Runs `look` on the driver thread against this server's local state, which may be stale.
-    pub(crate) async fn look<T: Send + 'static>(
+    /// Runs `read_local` on the driver thread against this server's local state, which may be stale.
+    pub(crate) async fn read_local<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + 'static,
+        look: impl FnOnce(&mut Context<'_>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
-        let place = self.place_in(&self.pools.looks)?;
-        let look: Look = Box::new(move |world| {
+        let place = self.reserve_slot(&self.pools.local_reads)?;
+        let look: LocalRead = Box::new(move |world| {
             drop(place);
             let result = look(world).map_err(|refusal| failure(refusal, world));
             let _ = sender.send(result);
         });
-        self.ask(Event::Look(look), receiver).await
+        self.request(Event::LocalRead(look), receiver).await
     }
 
-    fn place_in(&self, pool: &Pool<Fingerprint>) -> Result<Option<Charge>, Failure> {
-        let place = self.caller.map(|key| pool.share(key).take(1).ok_or_else(overloaded));
+    fn reserve_slot(&self, pool: &Pool<Fingerprint>) -> Result<Option<Charge>, Failure> {
+        let place = self
+            .caller
+            .map(|key| pool.share(key).try_charge(1).ok_or_else(overloaded));
         Ok(place.transpose()?)
     }
 
-    async fn ask<T>(&self, event: Event, receiver: oneshot::Receiver<Result<T, Failure>>) -> Result<T, Status> {
+    async fn request<T>(&self, event: Event, receiver: oneshot::Receiver<Result<T, Failure>>) -> Result<T, Status> {
         let event = match self.caller {
-            Some(key) => Event::Of(key, Box::new(event)),
+            Some(key) => Event::FromCaller(key, Box::new(event)),
             None => event,
         };
-        self.offer(event).map_err(Failure::from)?;
+        self.try_send(event).map_err(Failure::from)?;
         let timeout = Duration::from_millis(REQUEST_TIMEOUT_MS);
         let refusal = match tokio::time::timeout(timeout, receiver).await {
             Ok(Ok(result)) => return result.map_err(Status::from),
@@ -322,14 +326,14 @@ impl Handle {
 /// Wraps a read that Raft has confirmed, to run on its caller's next turn. A later state is still linearizable, but the
 /// read fails if leadership was lost meanwhile, because only a leader has soft state.
 fn deferred(query: Query, has_led: bool) -> Event {
-    Event::Look(Box::new(move |world| match world.check_leads() {
+    Event::LocalRead(Box::new(move |world| match world.check_leader() {
         Err(refusal) if has_led => query(Err(failure(refusal, world))),
         _ => query(Ok(world)),
     }))
 }
 
 /// Converts `refusal` to a `Failure`, adding the leader's address to a `NotLeader` error.
-fn failure(refusal: Refusal, world: &World<'_>) -> Failure {
+fn failure(refusal: Refusal, world: &Context<'_>) -> Failure {
     let leader = world.state.members().get(&world.status.leader);
     let leader = leader
         .filter(|_| refusal.code == Code::NotLeader)
@@ -339,7 +343,7 @@ fn failure(refusal: Refusal, world: &World<'_>) -> Failure {
 
 /// This metadata server's own ids, address, version and identity.
 #[derive(Clone, Debug)]
-pub(crate) struct Myself {
+pub(crate) struct LocalMember {
     pub(crate) id: u64,
     pub(crate) address: String,
     pub(crate) directory: u64,
@@ -351,7 +355,7 @@ pub(crate) struct Myself {
 
 /// The reason why the driver thread exited.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum ExitReason {
     Stopped,
     Removed,
     Rejected(Refusal),
@@ -359,46 +363,46 @@ pub(crate) enum End {
 }
 
 pub(crate) struct Driver {
-    myself: Myself,
+    local: LocalMember,
     node: MetaNode<SledLogStore>,
     events: Receiver<Event>,
     transport: Transport,
     rejections: Rejections,
     audit: Option<AuditLog>,
     /// Number of entries of the revoked key list that have been passed to this server's TLS identity.
-    revoked_told: usize,
+    revoked_published: usize,
     /// Whether a Raft snapshot is being downloaded from the leader.
     is_fetching: bool,
-    soft: Soft,
+    leader: Leader,
     origin: Instant,
     last_ticket: u64,
-    proposals: BTreeMap<Ticket, (Instant, Then)>,
+    proposals: BTreeMap<Ticket, (Instant, OnApplied)>,
     reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
-    turns: Turns<Fingerprint, Event>,
-    housekept: Time,
+    fair_queue: FairQueue<Fingerprint, Event>,
+    last_housekeeping: Time,
     /// Ticket of the housekeeping proposal in flight, if any. There is at most one.
     housekeeping: Option<Ticket>,
-    healed: Time,
+    last_heal: Time,
     /// Time of the next step of the incremental health survey.
     survey_at: Time,
     /// Time at which the health metrics were last computed.
-    gauged: Time,
+    last_metrics: Time,
     /// Tickets of the healing and retention proposals in flight.
     healing: BTreeSet<Ticket>,
     /// The snapshot scheduler's proposals in flight, by Raft ticket.
     job_outputs: BTreeMap<Ticket, Proposal>,
     /// Metric for the duration of the Raft processing passes that had work to do.
-    drive_seconds: Seconds,
+    drive_seconds: DurationHistogram,
     /// Metric for the time from proposing a command to its outcome.
-    proposal_seconds: Seconds,
-    turn_seconds: Seconds,
-    heal_seconds: Seconds,
+    proposal_seconds: DurationHistogram,
+    turn_seconds: DurationHistogram,
+    heal_seconds: DurationHistogram,
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver is where clocks are read")]
 impl Driver {
     pub(crate) fn new(
-        myself: Myself,
+        local: LocalMember,
         node: MetaNode<SledLogStore>,
         backups: Arc<super::backups::Backups>,
         events: Receiver<Event>,
@@ -406,35 +410,35 @@ impl Driver {
         rejections: Rejections,
         audit: Option<AuditLog>,
     ) -> Driver {
-        let mut soft = Soft::new(myself.address.clone());
-        soft.problems.backups = Some(backups);
-        soft.program = myself.program.clone();
+        let mut leader = Leader::new(local.address.clone());
+        leader.problems.backups = Some(backups);
+        leader.program = local.program.clone();
         Driver {
-            soft,
-            myself,
+            leader,
+            local,
             node,
             events,
             transport,
             rejections,
             audit,
-            revoked_told: 0,
+            revoked_published: 0,
             is_fetching: false,
             origin: Instant::now(),
             last_ticket: 0,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
-            turns: Turns::new(),
-            housekept: Time::ZERO,
+            fair_queue: FairQueue::new(),
+            last_housekeeping: Time::ZERO,
             housekeeping: None,
-            healed: Time::ZERO,
+            last_heal: Time::ZERO,
             survey_at: Time::ZERO,
-            gauged: Time::ZERO,
+            last_metrics: Time::ZERO,
             healing: BTreeSet::new(),
             job_outputs: BTreeMap::new(),
-            drive_seconds: Seconds::new("cairn_meta_drive_seconds", Vec::new()),
-            turn_seconds: Seconds::new("cairn_meta_turn_seconds", Vec::new()),
-            heal_seconds: Seconds::new("cairn_meta_heal_seconds", Vec::new()),
-            proposal_seconds: Seconds::new("cairn_meta_proposal_seconds", Vec::new()),
+            drive_seconds: DurationHistogram::new("cairn_meta_drive_seconds", Vec::new()),
+            turn_seconds: DurationHistogram::new("cairn_meta_turn_seconds", Vec::new()),
+            heal_seconds: DurationHistogram::new("cairn_meta_heal_seconds", Vec::new()),
+            proposal_seconds: DurationHistogram::new("cairn_meta_proposal_seconds", Vec::new()),
         }
     }
 
@@ -443,9 +447,9 @@ impl Driver {
     }
 
     /// Runs the event loop until the server is stopped, removed or rejected, or fails.
-    pub(crate) fn run(mut self) -> End {
+    pub(crate) fn run(mut self) -> ExitReason {
         self.node.tick(self.now());
-        let pulse = cairn_wire::pulse::Pulse::vital();
+        let pulse = cairn_wire::liveness::ThreadLiveness::register_essential();
         let mut own_work = Duration::ZERO;
         loop {
             pulse.beat();
@@ -453,7 +457,11 @@ impl Driver {
                 .node
                 .poll_timeout()
                 .map_or(HOUSEKEEPING_INTERVAL, |due| due.saturating_since(self.now()));
-            let timeout = if self.turns.len() > 0 { Duration::ZERO } else { timeout };
+            let timeout = if self.fair_queue.len() > 0 {
+                Duration::ZERO
+            } else {
+                timeout
+            };
             let first = self.events.recv_timeout(timeout);
             let woken = Instant::now();
             match first {
@@ -463,7 +471,7 @@ impl Driver {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return End::Stopped,
+                Err(RecvTimeoutError::Disconnected) => return ExitReason::Stopped,
             }
             // Batch the queued events into one flush. Requests get half of the thread's time even on a slow disk.
             while woken.elapsed() < own_work.max(Duration::from_millis(TURN_MS)) {
@@ -481,29 +489,29 @@ impl Driver {
             self.node.tick(self.now());
             self.housekeep();
             if let Err(error) = self.work() {
-                return End::Failed(error);
+                return ExitReason::Failed(error);
             }
             own_work = taken.elapsed();
             self.turn_seconds.record(woken.elapsed());
             if self.node.is_removed() {
-                return End::Removed;
+                return ExitReason::Removed;
             }
         }
     }
 
     /// Serves one queued request from the caller whose turn it is. Returns false if no request is waiting.
     fn serve_caller(&mut self) -> bool {
-        let Some((key, request)) = self.turns.pop() else {
+        let Some((key, request)) = self.fair_queue.pop() else {
             return false;
         };
         let began = Instant::now();
         let end = self.handle(request);
         assert!(end.is_none(), "a request has ended the server: {end:?}");
-        self.turns.served(key, began.elapsed());
+        self.fair_queue.served(key, began.elapsed());
         true
     }
 
-    fn handle(&mut self, event: Event) -> Option<End> {
+    fn handle(&mut self, event: Event) -> Option<ExitReason> {
         match event {
             Event::Message {
                 from,
@@ -514,28 +522,30 @@ impl Driver {
                 program,
                 bytes,
             } => {
-                self.soft.root_steps.members.insert(from, root_step);
-                self.take_message(from, address, directory, unix_ms, program, &bytes);
+                self.leader.root_steps.members.insert(from, root_step);
+                self.handle_message(from, address, directory, unix_ms, program, &bytes);
             }
-            Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
+            Event::SnapshotFetched(offer, received) => {
+                return self.install(&offer, received).err().map(ExitReason::Failed);
+            }
             Event::Propose(by, make, then) => self.propose(by, make, then),
-            Event::Of(key, request) => self.turns.push(key, *request),
+            Event::FromCaller(key, request) => self.fair_queue.push(key, *request),
             Event::Read(caller, query) => {
                 let ticket = self.ticket();
                 self.reads.insert(ticket, (caller, query));
                 self.node.read_index(ticket);
             }
-            Event::Look(look) => look(&mut self.world()),
+            Event::LocalRead(look) => look(&mut self.context()),
             Event::Unreachable(id) => self.node.report_unreachable(id),
-            Event::Found(id, address) => self.transport.learn(id, &address),
-            Event::HandOver => self.node.hand_over(),
-            Event::Rejected(refusal) => return Some(End::Rejected(refusal)),
-            Event::Stop => return Some(End::Stopped),
+            Event::MemberLocated(id, address) => self.transport.record_address(id, &address),
+            Event::TransferLeadership => self.node.transfer_leadership(),
+            Event::Rejected(refusal) => return Some(ExitReason::Rejected(refusal)),
+            Event::Stop => return Some(ExitReason::Stopped),
         }
         None
     }
 
-    fn take_message(
+    fn handle_message(
         &mut self,
         from: u64,
         address: String,
@@ -552,14 +562,14 @@ impl Driver {
                 .insert((from, directory), refusal);
             return;
         }
-        let heard = self.now();
-        self.transport.learn(from, &address);
-        self.soft.members.insert(
+        let last_seen = self.now();
+        self.transport.record_address(from, &address);
+        self.leader.members.insert(
             from,
             SeenMember {
                 address,
                 directory,
-                heard,
+                last_seen,
                 unix_ms,
                 program,
             },
@@ -570,7 +580,7 @@ impl Driver {
             Err(StepError::WithoutState) => {
                 self.is_fetching = true;
                 self.transport
-                    .fetch_snapshot(self.soft.members[&from].address.clone(), bytes.to_vec());
+                    .fetch_snapshot(self.leader.members[&from].address.clone(), bytes.to_vec());
             }
             Err(error) => tracing::error!(from, "{error}"),
         }
@@ -578,7 +588,7 @@ impl Driver {
 
     /// Passes a downloaded Raft snapshot to the node. A failed download is only logged, because the leader offers its
     /// snapshot again.
-    fn install(&mut self, offer: &[u8], received: Result<Received, Status>) -> Result<(), NodeError> {
+    fn install(&mut self, offer: &[u8], received: Result<ReceivedSnapshot, Status>) -> Result<(), NodeError> {
         match received.map(|it| self.node.step_snapshot(offer, it.0, it.1)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!("{error}"),
@@ -606,10 +616,10 @@ impl Driver {
         }
     }
 
-    fn propose(&mut self, by: Caller, make: Make, then: Then) {
+    fn propose(&mut self, by: Caller, make: CommandBuilder, then: OnApplied) {
         let time_ms = self.stamp_ms();
-        let mut world = self.world();
-        let made = world.check_leads().and_then(|()| make(&mut world));
+        let mut world = self.context();
+        let made = world.check_leader().and_then(|()| make(&mut world));
         match made.and_then(|command| world.state.authorize(&by, time_ms, &command).map(|()| command)) {
             Ok(command) => {
                 metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
@@ -633,7 +643,7 @@ impl Driver {
 
     /// Returns the timestamp for a new proposal, as Unix time in milliseconds.
     fn stamp_ms(&mut self) -> u64 {
-        self.world().clocks().stamp_ms()
+        self.context().clocks().stamp_ms()
     }
 
     fn ticket(&mut self) -> Ticket {
@@ -641,15 +651,15 @@ impl Driver {
         Ticket(self.last_ticket)
     }
 
-    fn world(&mut self) -> World<'_> {
+    fn context(&mut self) -> Context<'_> {
         let now = self.now();
         let status = self.node.status();
-        let leads = self.node.leads();
-        World {
+        let leads = self.node.is_ready_leader();
+        Context {
             state: self.node.state(),
-            soft: &mut self.soft,
+            leader: &mut self.leader,
             status,
-            leads,
+            is_leader: leads,
             now,
         }
     }
@@ -667,15 +677,15 @@ impl Driver {
 
     /// Runs one step of the snapshot scheduler and carries out its actions. Returns whether it proposed a command.
     fn run_snapshot_jobs(&mut self) -> bool {
-        if !self.node.leads() {
+        if !self.node.is_ready_leader() {
             return false;
         }
         let now = self.now();
         let before = self.last_ticket;
         for action in self
-            .soft
+            .leader
             .snapshot_jobs
-            .step(self.node.state(), &mut self.soft.heal, now)
+            .step(self.node.state(), &mut self.leader.heal, now)
         {
             match action {
                 Action::Propose { proposal, by, command } => {
@@ -685,12 +695,12 @@ impl Driver {
                     self.job_outputs.insert(ticket, proposal);
                     self.node.propose_logged(ticket, Logged { time_ms, by, command });
                 }
-                Action::Tell {
+                Action::SendTask {
                     client,
                     principal,
                     task,
-                } => self.soft.listeners.tell(principal, client, task),
-                Action::Ended(id) => drop(self.soft.listeners.callers.remove(&id)),
+                } => self.leader.listeners.send_task(principal, client, task),
+                Action::Ended(id) => drop(self.leader.listeners.callers.remove(&id)),
             }
         }
         self.last_ticket > before
@@ -705,9 +715,9 @@ impl Driver {
                 Ok(false) => break Ok(()),
                 Err(error) => break Err(error),
             }
-            self.take_actions();
+            self.process_actions();
         };
-        self.take_actions();
+        self.process_actions();
         if worked {
             self.drive_seconds.record(started.elapsed());
         }
@@ -718,17 +728,17 @@ impl Driver {
     /// Runs before any caller gets its response.
     fn publish(&mut self) {
         self.transport.succession().follow(self.node.state());
-        let (before, news) = self.node.state().revoked_after(self.revoked_told);
+        let (before, news) = self.node.state().revoked_after(self.revoked_published);
         if !news.is_empty() {
-            self.myself.identity.revoke(news.iter().copied());
-            self.revoked_told = before + news.len();
+            self.local.identity.revoke(news.iter().copied());
+            self.revoked_published = before + news.len();
         }
         if let Some(audit) = &mut self.audit {
             audit.append(self.node.take_applied());
         }
     }
 
-    fn take_actions(&mut self) {
+    fn process_actions(&mut self) {
         self.publish();
         while let Some(action) = self.node.poll_action() {
             match action {
@@ -738,16 +748,16 @@ impl Driver {
                     self.transport
                         .send(to, address.as_deref(), self.node.state().cluster(), message);
                 }
-                MetaAction::Answer(ticket, answer) => self.answer(ticket, answer),
+                MetaAction::Completed(ticket, response) => self.complete_request(ticket, response),
                 MetaAction::Leader { id, term } => {
                     let now = self.now();
-                    self.soft.reset(now);
-                    self.soft.snapshot_jobs.reset(self.node.state());
+                    self.leader.reset(now);
+                    self.leader.snapshot_jobs.reset(self.node.state());
                     metrics::counter!("cairn_meta_leader_changes_total").increment(1);
                     tracing::info!(
                         leader = id,
                         term,
-                        leads = id == self.myself.id,
+                        leads = id == self.local.id,
                         "the leader is known anew"
                     );
                 }
@@ -755,51 +765,53 @@ impl Driver {
         }
     }
 
-    fn answer(&mut self, ticket: Ticket, answer: Answer) {
+    fn complete_request(&mut self, ticket: Ticket, response: RequestOutcome) {
         if self.housekeeping == Some(ticket) {
             self.housekeeping = None;
             return;
         }
         if let Some(proposal) = self.job_outputs.remove(&ticket) {
-            let outcome = match answer {
-                Answer::Applied(result) => *result,
-                Answer::Refused(refusal) | Answer::Unknown(refusal) => Err(refusal),
-                Answer::Readable => unreachable!("a command is no read"),
+            let outcome = match response {
+                RequestOutcome::Applied(result) => *result,
+                RequestOutcome::Refused(refusal) | RequestOutcome::Unknown(refusal) => Err(refusal),
+                RequestOutcome::Readable => unreachable!("a command is no read"),
             };
-            return self.soft.snapshot_jobs.applied(proposal, outcome);
+            return self.leader.snapshot_jobs.applied(proposal, outcome);
         }
         if self.healing.remove(&ticket) {
-            match answer {
-                Answer::Applied(result) => {
+            match response {
+                RequestOutcome::Applied(result) => {
                     if let Err(refusal) = *result {
                         // Another change got in first. Healing re-evaluates in a second.
                         tracing::debug!("not healed: {refusal}");
                     }
                 }
-                Answer::Refused(_) | Answer::Unknown(_) | Answer::Readable => {}
+                RequestOutcome::Refused(_) | RequestOutcome::Unknown(_) | RequestOutcome::Readable => {}
             }
             return;
         }
         if let Some((caller, query)) = self.reads.remove(&ticket) {
-            if let (Some(key), Answer::Readable) = (caller, &answer) {
-                return self.turns.push(key, deferred(query, self.node.leads()));
+            if let (Some(key), RequestOutcome::Readable) = (caller, &response) {
+                return self.fair_queue.push(key, deferred(query, self.node.is_ready_leader()));
             }
-            let mut world = self.world();
-            match answer {
-                Answer::Readable => query(Ok(&mut world)),
-                Answer::Refused(refusal) | Answer::Unknown(refusal) => query(Err(failure(refusal, &world))),
-                Answer::Applied(_) => unreachable!("a read is no command"),
+            let mut world = self.context();
+            match response {
+                RequestOutcome::Readable => query(Ok(&mut world)),
+                RequestOutcome::Refused(refusal) | RequestOutcome::Unknown(refusal) => {
+                    query(Err(failure(refusal, &world)))
+                }
+                RequestOutcome::Applied(_) => unreachable!("a read is no command"),
             }
         } else if let Some((since, then)) = self.proposals.remove(&ticket) {
             self.proposal_seconds.record(since.elapsed());
-            let mut world = self.world();
-            if matches!(answer, Answer::Applied(_)) {
-                world.soft.problems.changes.record(since.elapsed(), world.now);
+            let mut world = self.context();
+            if matches!(response, RequestOutcome::Applied(_)) {
+                world.leader.problems.changes.record(since.elapsed(), world.now);
             }
-            let result = match answer {
-                Answer::Applied(result) => result.map_err(Failure::from),
-                Answer::Refused(refusal) | Answer::Unknown(refusal) => Err(failure(refusal, &world)),
-                Answer::Readable => unreachable!("a command is no read"),
+            let result = match response {
+                RequestOutcome::Applied(result) => result.map_err(Failure::from),
+                RequestOutcome::Refused(refusal) | RequestOutcome::Unknown(refusal) => Err(failure(refusal, &world)),
+                RequestOutcome::Readable => unreachable!("a command is no read"),
             };
             then(result, &mut world);
         }
@@ -807,8 +819,8 @@ impl Driver {
 
     fn housekeep(&mut self) {
         let now = self.now();
-        if now >= self.survey_at && self.node.leads() {
-            let has_backlog = status::survey_on(&mut self.world());
+        if now >= self.survey_at && self.node.is_ready_leader() {
+            let has_backlog = status::advance_survey(&mut self.context());
             self.survey_at = self.now()
                 + Duration::from_millis(if has_backlog {
                     SURVEY_INTERVAL_MS
@@ -816,19 +828,19 @@ impl Driver {
                     HEAL_INTERVAL_MS
                 });
         }
-        if now.saturating_since(self.housekept) < HOUSEKEEPING_INTERVAL {
+        if now.saturating_since(self.last_housekeeping) < HOUSEKEEPING_INTERVAL {
             return;
         }
-        self.housekept = now;
+        self.last_housekeeping = now;
         self.node.campaign_early();
-        self.gauge();
-        if now.saturating_since(self.gauged) >= Duration::from_millis(CONDITION_INTERVAL_MS) {
-            self.gauged = now;
-            status::gauge(&self.world());
-            crate::api::problems::review(&mut self.world());
+        self.update_metrics();
+        if now.saturating_since(self.last_metrics) >= Duration::from_millis(CONDITION_INTERVAL_MS) {
+            self.last_metrics = now;
+            status::update_metrics(&self.context());
+            crate::api::problems::review(&mut self.context());
         }
         self.heal(now);
-        if self.housekeeping.is_some() || !self.node.leads() {
+        if self.housekeeping.is_some() || !self.node.is_ready_leader() {
             return;
         }
         if let Some(command) = self.due() {
@@ -841,18 +853,18 @@ impl Driver {
 
     /// Runs one round of healing and retention on the leader if it is due, and proposes the resulting commands.
     fn heal(&mut self, now: Time) {
-        let is_due = now.saturating_since(self.healed) >= Duration::from_millis(HEAL_INTERVAL_MS);
-        let is_able = self.node.leads() && self.node.state().cluster().is_some() && self.healing.is_empty();
+        let is_due = now.saturating_since(self.last_heal) >= Duration::from_millis(HEAL_INTERVAL_MS);
+        let is_able = self.node.is_ready_leader() && self.node.state().cluster().is_some() && self.healing.is_empty();
         if !is_due || !is_able {
             return;
         }
-        self.healed = now;
+        self.last_heal = now;
         let began = Instant::now();
         let settings = heal::HealSettings::of(self.node.state());
-        let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
+        let commands = heal::decide(self.node.state(), &mut self.leader.heal, now, &settings);
         for command in commands
             .into_iter()
-            .chain(crate::api::volumes::retention(&mut self.world()))
+            .chain(crate::api::volumes::retention(&mut self.context()))
         {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
             let ticket = self.ticket();
@@ -865,14 +877,14 @@ impl Driver {
 
     /// Returns the next housekeeping command that the leader should propose, if any.
     fn due(&mut self) -> Option<Command> {
-        self.soft
+        self.leader
             .root_steps
             .members
-            .insert(self.myself.id, self.transport.succession().signer.step());
-        if let Some(end) = self.world().due_root_step() {
+            .insert(self.local.id, self.transport.succession().signer.step());
+        if let Some(end) = self.context().due_root_step() {
             return Some(end.into());
         }
-        if let Some(step) = self.world().due_upgrade() {
+        if let Some(step) = self.context().due_upgrade() {
             return Some(step);
         }
         if let Some(note) = self.node.state().due_version().map(Command::from)
@@ -880,17 +892,17 @@ impl Driver {
         {
             return Some(note);
         }
-        let clocks = self.world().clocks();
+        let clocks = self.context().clocks();
         let state = self.node.state();
         for id in state.members().keys() {
-            let (address, directory) = if *id == self.myself.id {
-                (&self.myself.address, self.myself.directory)
-            } else if let Some(seen) = self.soft.members.get(id) {
+            let (address, directory) = if *id == self.local.id {
+                (&self.local.address, self.local.directory)
+            } else if let Some(seen) = self.leader.members.get(id) {
                 (&seen.address, seen.directory)
             } else {
                 continue;
             };
-            if let Some(update) = state.news_of_member(*id, address, directory) {
+            if let Some(update) = state.member_update(*id, address, directory) {
                 return Some(update.into());
             }
         }
@@ -898,34 +910,34 @@ impl Driver {
         if let Some(expire) = clocks.agreed_ms().and_then(|now_ms| state.due_expiry(now_ms)) {
             return Some(expire.into());
         }
-        if let Some(end) = self.soft.problems.ended.pop() {
+        if let Some(end) = self.leader.problems.ended.pop() {
             return Some(end.into());
         }
-        if let Some(waits) = self.soft.waits.due(now, clocks.stamp_ms()) {
+        if let Some(waits) = self.leader.waits.due(now, clocks.stamp_ms()) {
             return Some(waits);
         }
         // A large cluster always has usage to record, so that comes last unless it is urgent.
-        if !self.soft.has_urgent_report()
+        if !self.leader.has_urgent_report()
             && let Some(command) = self
-                .soft
+                .leader
                 .keys
                 .due(state, now)
-                .or_else(|| self.soft.disks.due())
+                .or_else(|| self.leader.disks.due())
                 .or_else(|| state.due_inheritance().map(Command::from))
         {
             return Some(command);
         }
-        let devices = self.soft.due_reports(state, now);
+        let devices = self.leader.due_reports(state, now);
         (!devices.is_empty()).then(|| ReportDevices { devices }.into())
     }
 
-    fn gauge(&mut self) {
+    fn update_metrics(&mut self) {
         self.drive_seconds.publish();
         self.turn_seconds.publish();
         self.heal_seconds.publish();
         self.proposal_seconds.publish();
         let status = self.node.status();
-        metrics::gauge!("cairn_meta_leader").set(f64::from(u8::from(status.leader == self.myself.id)));
+        metrics::gauge!("cairn_meta_leader").set(f64::from(u8::from(status.leader == self.local.id)));
         let root_change = self.node.state().root.change.as_ref();
         metrics::gauge!("cairn_meta_root_step").set(root_change.map_or(0, |change| change.number()));
         metrics::gauge!("cairn_meta_term").set(status.term as f64);
@@ -934,7 +946,7 @@ impl Driver {
         metrics::gauge!("cairn_meta_log_entries").set(status.log.0 as f64);
         metrics::gauge!("cairn_meta_log_bytes").set(status.log.1 as f64);
         metrics::gauge!("cairn_meta_volumes").set(self.node.state().volumes().len() as f64);
-        let waiting = self.proposals.len() + self.reads.len() + self.turns.len();
+        let waiting = self.proposals.len() + self.reads.len() + self.fair_queue.len();
         metrics::gauge!("cairn_meta_requests_waiting").set(waiting as f64);
     }
 }

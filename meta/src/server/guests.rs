@@ -21,7 +21,7 @@ pub(crate) struct GuestReport {
 #[derive(Debug, Default)]
 pub(crate) struct GuestReports {
     /// Time of each export's last report, grouped by principal name.
-    heard: BTreeMap<String, BTreeMap<ExportId, Time>>,
+    last_seen: BTreeMap<String, BTreeMap<ExportId, Time>>,
     /// The latest report of each export, by principal and export id. Only non-empty reports are stored, and those are
     /// rare.
     reports: BTreeMap<(String, ExportId), GuestReport>,
@@ -31,18 +31,18 @@ pub(crate) struct GuestReports {
 const SILENCE: Duration = Duration::from_millis(GUEST_REPORT_SILENCE_MS);
 
 impl GuestReports {
-    pub(crate) fn hear(&mut self, principal: &str, export: ExportId, report: GuestReport, now: Time) {
+    pub(crate) fn record(&mut self, principal: &str, export: ExportId, report: GuestReport, now: Time) {
         if now >= self.prune_at {
             self.prune_at = now + SILENCE;
-            self.heard.retain(|_, exports| {
+            self.last_seen.retain(|_, exports| {
                 exports.retain(|_, at| now < *at + SILENCE);
                 !exports.is_empty()
             });
-            let heard = &self.heard;
+            let last_seen = &self.last_seen;
             self.reports
-                .retain(|(name, export), _| heard.get(name).is_some_and(|own| own.contains_key(export)));
+                .retain(|(name, export), _| last_seen.get(name).is_some_and(|own| own.contains_key(export)));
         }
-        let own = self.heard.entry(principal.to_string()).or_default();
+        let own = self.last_seen.entry(principal.to_string()).or_default();
         if own.len() >= GUEST_REPORTS_MAX.0 && !own.contains_key(&export) {
             return;
         }
@@ -57,15 +57,19 @@ impl GuestReports {
         }
     }
 
-    pub(crate) fn is_heard(&self, principal: &str, export: ExportId, now: Time) -> bool {
-        let at = self.heard.get(principal).and_then(|own| own.get(&export));
+    pub(crate) fn is_reporting(&self, principal: &str, export: ExportId, now: Time) -> bool {
+        let at = self.last_seen.get(principal).and_then(|own| own.get(&export));
         at.is_some_and(|at| now < *at + SILENCE)
     }
 
     /// Returns a description of the VM that has `volume` plugged in, according to a recent report.
     pub(crate) fn plugged_into(&self, volume: VolumeId, now: Time) -> Option<&String> {
         let mut all = self.reports.iter();
-        all.find_map(|((name, export), it)| it.plugged.get(&volume).filter(|_| self.is_heard(name, *export, now)))
+        all.find_map(|((name, export), it)| {
+            it.plugged
+                .get(&volume)
+                .filter(|_| self.is_reporting(name, *export, now))
+        })
     }
 
     pub(crate) fn is_dead(&self, volume: VolumeId, guest: GuestName) -> bool {

@@ -22,12 +22,12 @@ pub(crate) struct KeyUse {
     finishing: BTreeMap<(String, Fingerprint), Time>,
     scanned: Time,
     /// Time of the last audit event for each pair of reader key and read target.
-    probes: BTreeMap<(Fingerprint, Read), Time>,
+    probes: BTreeMap<(Fingerprint, ReadTarget), Time>,
 }
 
 /// The target of a read by a client that has not attached the volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Read {
+pub(crate) enum ReadTarget {
     /// The volume's current data, read while another client holds it.
     Probe(VolumeId),
     /// A snapshot of the volume, or the volume's origins if the layer is `None`.
@@ -40,7 +40,7 @@ fn has_passed(ms: u64, since: Time, now: Time) -> bool {
 
 impl KeyUse {
     /// Records that `caller` has made a request with its key, which may advance or delay a key rotation.
-    pub(crate) fn heard(&mut self, state: &State, caller: &Caller) {
+    pub(crate) fn record_use(&mut self, state: &State, caller: &Caller) {
         let known = state.principals.get(&caller.name);
         if known.is_some_and(|known| known.old_key.is_some() && !known.is_key_used && known.key == caller.key) {
             self.used.insert(caller.name.clone(), caller.key);
@@ -106,13 +106,13 @@ impl KeyUse {
 
     /// Whether `read` by the key `reader` needs an audit event, because none was logged in the last
     /// `PROBE_EVENT_INTERVAL_MS`.
-    pub(crate) fn is_read_news(&self, reader: Fingerprint, read: Read, now: Time) -> bool {
+    pub(crate) fn needs_read_audit(&self, reader: Fingerprint, read: ReadTarget, now: Time) -> bool {
         let noted = self.probes.get(&(reader, read));
         noted.is_none_or(|at| has_passed(PROBE_EVENT_INTERVAL_MS, *at, now))
     }
 
     /// Records that an audit event was logged for `read` by the key `reader`.
-    pub(crate) fn noted_read(&mut self, reader: Fingerprint, read: Read, now: Time) {
+    pub(crate) fn record_read_audit(&mut self, reader: Fingerprint, read: ReadTarget, now: Time) {
         if self.probes.len() >= PROBES_NOTED_MAX {
             self.probes.clear();
         }
@@ -132,7 +132,7 @@ mod tests {
         let mut state = cluster();
         let mut keys = KeyUse::default();
         let mut valid_at = |state: &mut State, minute: u64, calling| {
-            keys.heard(state, &caller("h", calling));
+            keys.record_use(state, &caller("h", calling));
             while let Some(command) = keys.due(state, Time::ZERO + Duration::from_secs(60 * minute)) {
                 apply(state, None, command).unwrap();
             }

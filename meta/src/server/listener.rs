@@ -19,7 +19,7 @@ use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
 use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::tokio_rustls::server::TlsStream;
-use cairn_trust::{Distrust, Identity, Peer, Role, tls};
+use cairn_trust::{Identity, Peer, Role, TrustError, tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -37,14 +37,14 @@ const REVOKED_GRACE: Duration = Duration::from_secs(1);
 
 /// The remote end of a connection: its address, and its verified identity or the reason why it is not trusted.
 #[derive(Debug)]
-pub(crate) struct Visitor {
+pub(crate) struct RemotePeer {
     pub(crate) from: SocketAddr,
-    pub(crate) peer: Result<Peer, Distrust>,
+    pub(crate) peer: Result<Peer, TrustError>,
 }
 
 /// Accepts connections forever, and sends each to `to` after its TLS handshake.
 pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sender<io::Result<Connection>>) {
-    let places = Arc::<Mutex<Places>>::default();
+    let places = Arc::<Mutex<ConnectionSlots>>::default();
     let mut handshakes = JoinSet::new();
     for number in 0.. {
         let Ok((tcp, from)) = listener.accept().await else {
@@ -61,7 +61,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
         let to = to.clone();
         while handshakes.try_join_next().is_some() {}
         handshakes.spawn(async move {
-            match handshake.await.and_then(|stream| judge(stream, from, &identity)) {
+            match handshake.await.and_then(|stream| authenticate(stream, from, &identity)) {
                 // The send fails only when the server is shutting down.
                 Ok(connection) => drop(to.send(Ok(connection)).await),
                 Err(error) => tracing::debug!(%from, %error, "a connection has ended before its first call"),
@@ -70,43 +70,46 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
     }
 }
 
-fn judge(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -> io::Result<Connection> {
+fn authenticate(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -> io::Result<Connection> {
     let (socket, session) = stream.get_mut();
     let peer = identity.check(tls::peer_certificate(session));
     if let Some(peer) = peer.as_ref().ok().filter(|peer| !peer.claims.roles.has(Role::Guest)) {
         socket.admit(peer, identity)?;
     }
-    let visitor = Arc::new(Visitor { from, peer });
-    Ok(Connection { stream, visitor })
+    let visitor = Arc::new(RemotePeer { from, peer });
+    Ok(Connection {
+        stream,
+        remote: visitor,
+    })
 }
 
 /// Accounting of all connections on the listening port, used to enforce the connection limits.
 #[derive(Default)]
-struct Places {
+struct ConnectionSlots {
     pending_connections: PendingConnections<u64>,
     /// One sender for each unauthenticated connection. Dropping the sender closes that connection.
     unauthenticated_peers: BTreeMap<u64, oneshot::Sender<()>>,
-    known: BTreeMap<Fingerprint, usize>,
-    known_count: usize,
+    authenticated: BTreeMap<Fingerprint, usize>,
+    authenticated_count: usize,
 }
 
 #[derive(Clone, Copy)]
-enum Place {
+enum ConnectionSlot {
     Unauthenticated { number: u64, bytes_left: usize },
-    Known(Fingerprint),
+    Authenticated(Fingerprint),
 }
 
-impl Places {
-    fn release(&mut self, place: Place) {
+impl ConnectionSlots {
+    fn release(&mut self, place: ConnectionSlot) {
         match place {
-            Place::Unauthenticated { number, .. } => {
-                self.pending_connections.leave(&number);
+            ConnectionSlot::Unauthenticated { number, .. } => {
+                self.pending_connections.remove(&number);
                 self.unauthenticated_peers.remove(&number);
             }
-            Place::Known(key) => {
-                self.known_count -= 1;
-                if let Some(count) = self.known.remove(&key).filter(|count| *count > 1) {
-                    self.known.insert(key, count - 1);
+            ConnectionSlot::Authenticated(key) => {
+                self.authenticated_count -= 1;
+                if let Some(count) = self.authenticated.remove(&key).filter(|count| *count > 1) {
+                    self.authenticated.insert(key, count - 1);
                 }
             }
         }
@@ -116,28 +119,33 @@ impl Places {
 /// A TCP stream whose I/O fails once the connection is evicted, times out unauthenticated, or loses its authorization.
 struct Socket {
     tcp: TcpStream,
-    place: Place,
-    places: Arc<Mutex<Places>>,
+    slot: ConnectionSlot,
+    slots: Arc<Mutex<ConnectionSlots>>,
     /// Future that completes when the connection must be closed. `None` once it has completed.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl Socket {
-    fn of_unauthenticated_peer(tcp: TcpStream, from: SocketAddr, number: u64, places: &Arc<Mutex<Places>>) -> Socket {
+    fn of_unauthenticated_peer(
+        tcp: TcpStream,
+        from: SocketAddr,
+        number: u64,
+        places: &Arc<Mutex<ConnectionSlots>>,
+    ) -> Socket {
         let (keep, displaced) = oneshot::channel();
         let mut all = lock(places);
         all.unauthenticated_peers.insert(number, keep);
-        if let Some(other) = all.pending_connections.enter(number, from.ip()) {
+        if let Some(other) = all.pending_connections.admit(number, from.ip()) {
             all.unauthenticated_peers.remove(&other);
         }
         let end = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, displaced);
         Socket {
             tcp,
-            place: Place::Unauthenticated {
+            slot: ConnectionSlot::Unauthenticated {
                 number,
                 bytes_left: UNAUTHENTICATED_BYTES_MAX,
             },
-            places: places.clone(),
+            slots: places.clone(),
             end: Some(Box::pin(async { drop(end.await) })),
         }
     }
@@ -146,16 +154,16 @@ impl Socket {
     /// and its issuing root are valid.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
         let key = peer.fingerprint;
-        let mut places = lock(&self.places);
-        let count = places.known.get(&key).copied().unwrap_or(0);
-        let is_full = places.known_count >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_KEY_MAX;
+        let mut places = lock(&self.slots);
+        let count = places.authenticated.get(&key).copied().unwrap_or(0);
+        let is_full = places.authenticated_count >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_KEY_MAX;
         // Always admit Raft peers, and an operator who connects to revoke a flooding key.
-        if is_full && !peer.claims.is_self_made() {
+        if is_full && !peer.claims.is_self_issued() {
             return Err(io::Error::other("too many connections"));
         }
-        places.release(std::mem::replace(&mut self.place, Place::Known(key)));
-        places.known.insert(key, count + 1);
-        places.known_count += 1;
+        places.release(std::mem::replace(&mut self.slot, ConnectionSlot::Authenticated(key)));
+        places.authenticated.insert(key, count + 1);
+        places.authenticated_count += 1;
         let mut revoked = identity.watch_revoked();
         let mut own = identity.watch_key();
         let issuer = peer.issuer;
@@ -180,13 +188,13 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        lock(&self.places).release(self.place);
+        lock(&self.slots).release(self.slot);
     }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Place::Unauthenticated { number, bytes_left } = self.place else {
+        let ConnectionSlot::Unauthenticated { number, bytes_left } = self.slot else {
             return self.open(cx)?.poll_read(cx, buf);
         };
         if bytes_left == 0 {
@@ -196,11 +204,11 @@ impl AsyncRead for Socket {
         ready!(self.open(cx)?.poll_read(cx, &mut allowed))?;
         let count = allowed.filled().len();
         buf.advance(count);
-        self.place = Place::Unauthenticated {
+        self.slot = ConnectionSlot::Unauthenticated {
             number,
             bytes_left: bytes_left - count,
         };
-        lock(&self.places).pending_connections.heard(&number);
+        lock(&self.slots).pending_connections.mark_active(&number);
         Poll::Ready(Ok(()))
     }
 }
@@ -219,17 +227,17 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// A connection that has completed its TLS handshake. Tonic attaches its `Visitor` to each request.
+/// A connection that has completed its TLS handshake. Tonic attaches its `RemotePeer` to each request.
 pub(crate) struct Connection {
     stream: TlsStream<Socket>,
-    visitor: Arc<Visitor>,
+    remote: Arc<RemotePeer>,
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Arc<Visitor>;
+    type ConnectInfo = Arc<RemotePeer>;
 
-    fn connect_info(&self) -> Arc<Visitor> {
-        self.visitor.clone()
+    fn connect_info(&self) -> Arc<RemotePeer> {
+        self.remote.clone()
     }
 }
 
@@ -281,7 +289,11 @@ mod tests {
         }
         let displaced = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT / 2, idle[0].read_u8()).await;
         assert!(displaced.unwrap().is_err());
-        let config = tls::client_config(peer, &peer.key(), tls::Expect::Keys(vec![server.key().fingerprint]));
+        let config = tls::client_config(
+            peer,
+            &peer.key(),
+            tls::ServerIdentity::Keys(vec![server.key().fingerprint]),
+        );
         let tcp = TcpStream::connect(address).await.unwrap();
         let stream = TlsConnector::from(Arc::new(config))
             .connect(tls::server_name(), tcp)

@@ -5,25 +5,25 @@ pub(crate) mod audit;
 pub(crate) mod backups;
 pub(crate) mod bootstrap;
 pub(crate) mod clocks;
+pub(crate) mod discovery;
 pub(crate) mod disks;
 pub(crate) mod driver;
+mod fair_queue;
 pub(crate) mod guests;
 pub(crate) mod key_use;
-pub(crate) mod known;
+pub(crate) mod leader;
 pub(crate) mod listener;
+pub(crate) mod liveness;
 pub(crate) mod readers;
 pub(crate) mod root_steps;
-pub(crate) mod search;
 pub(crate) mod signer;
 pub(crate) mod slow_changes;
-pub(crate) mod soft;
 pub(crate) mod stale_state;
 pub(crate) mod streams;
 pub(crate) mod succession;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transport;
-mod turns;
 pub(crate) mod waits;
 
 use std::future::Future;
@@ -41,7 +41,7 @@ use cairn_api::{Code, MetaClient};
 use cairn_http::{MetricsError, serve_metrics};
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_trust::{Credential, random};
-use driver::{Driver, End, Event, Handle, Myself};
+use driver::{Driver, Event, ExitReason, Handle, LocalMember};
 use signer::Signer;
 use succession::Succession;
 use tokio::net::TcpListener;
@@ -49,12 +49,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use transport::Transport;
 
-use crate::api::call::Calls;
-use crate::api::metered::Metered;
+use crate::api::call::ServiceContext;
+use crate::api::metered::MeteredService;
 use crate::config::MetaConfig;
 use crate::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use crate::log::sled::{Identity, SledLogStore};
-use crate::log::{LogError, Stored};
+use crate::log::{LogContents, LogError};
 use crate::raft::{MetaNode, NodeConfig, NodeError};
 use crate::state::Refusal;
 use crate::state::devices::is_address;
@@ -77,7 +77,7 @@ pub enum MetaError {
     Config(String),
     /// A new cluster cannot be created in this directory, because it already contains metadata.
     #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
-    Created(PathBuf),
+    AlreadyExists(PathBuf),
     /// The server cannot listen on its address.
     #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
     Listen(SocketAddr, #[source] std::io::Error),
@@ -174,11 +174,11 @@ async fn run_until(
         Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
         None => None,
     };
-    let told = config.clone();
-    let opened = tokio::task::spawn_blocking(move || open(&told)).await;
+    let configured = config.clone();
+    let opened = tokio::task::spawn_blocking(move || open(&configured)).await;
     let (node, Identity { id, directory }) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
     let known = node.state().members().get(&id);
-    let myself = Myself {
+    let local = LocalMember {
         id,
         address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
         directory,
@@ -191,17 +191,17 @@ async fn run_until(
         },
         identity,
     };
-    tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
+    tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starts");
     let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
     let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
     let audit = config.audit_log.as_ref().map(|path| {
-        AuditLog::open(path, directory, handle.audit_shares.clone())
+        AuditLog::open(path, directory, handle.audit_limiter.clone())
             .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
     });
-    let transport = Transport::new(handle.clone(), myself.clone());
+    let transport = Transport::new(handle.clone(), local.clone());
     let backups = Arc::new(Backups::new(&config, id));
     let driver = Driver::new(
-        myself.clone(),
+        local.clone(),
         node,
         backups.clone(),
         events,
@@ -216,13 +216,17 @@ async fn run_until(
     });
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(backups.keep(handle.clone()));
-    tasks.spawn(search::run(listed, myself.identity.clone(), handle.clone()));
+    tasks.spawn(backups.run(handle.clone()));
+    tasks.spawn(discovery::run(listed, local.identity.clone(), handle.clone()));
     match join_at {
-        Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
-        None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),
+        Some(others) => tasks.spawn(join(others, local.clone(), handle.clone())),
+        None => tasks.spawn(exchange_incarnations(
+            credential.meta.clone(),
+            local.clone(),
+            handle.clone(),
+        )),
     };
-    let result = serve(listener, &myself, handle.clone(), end, shutdown).await;
+    let result = serve(listener, &local, handle.clone(), end, shutdown).await;
     drop(tasks);
     stop(handle, thread).await;
     result
@@ -233,7 +237,7 @@ async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
     let joined = tokio::task::spawn_blocking(move || {
         let mut event = Event::Stop;
         while !thread.is_finished() {
-            match handle.offer(event) {
+            match handle.try_send(event) {
                 Ok(()) => break,
                 Err(refusal) if refusal.code == Code::Internal => break,
                 // The queue is full. Retry, because the driver is draining it.
@@ -266,7 +270,7 @@ fn check_address(address: &str) -> Result<(), MetaError> {
     )))
 }
 
-/// Returns the address at which other processes reach this server. `known` is the address recorded in the replicated
+/// Returns the address at which other processes reach this server. `liveness` is the address recorded in the replicated
 /// state.
 fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
     let local = listener
@@ -286,7 +290,7 @@ fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> 
 /// directory.
 fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
     let dir = config.dir.display();
-    let fail = |words: String| Err(MetaError::Config(words));
+    let fail = |message: String| Err(MetaError::Config(message));
     let empty = format!(
         "{dir} holds no metadata: `cairn meta init` creates a cluster, `cairn serve meta --join --id N` joins one, and \
          `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
@@ -297,15 +301,15 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let mut log = SledLogStore::open(&config.dir)?;
     bootstrap::finish(&config.dir, &mut log)?;
     let identity = match (log.identity(), config.id) {
-        (Some(Identity { id, .. }), Some(told)) if id != told => {
+        (Some(Identity { id, .. }), Some(configured)) if id != configured => {
             return fail(format!(
-                "{dir} belongs to metadata server {id}, not {told}: give each one its own directory"
+                "{dir} belongs to metadata server {id}, not {configured}: give each one its own directory"
             ));
         }
         (Some(identity), _) => identity,
         (None, Some(id)) if config.join.is_some() => {
             let identity = new_directory(id)?;
-            log.initialise(identity, &Stored::default())?;
+            log.initialise(identity, &LogContents::default())?;
             identity
         }
         (None, _) => return fail(empty),
@@ -317,11 +321,13 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     };
     let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
     match (node.state().cluster(), config.credential.cluster) {
-        (Some(own), told) if own != told => fail(format!(
-            "this credential is for cluster {told}, {dir} is of {own}: use another credential"
+        (Some(own), configured) if own != configured => fail(format!(
+            "this credential is for cluster {configured}, {dir} is of {own}: use another credential"
         )),
         (None, _) if config.join.is_none() => fail(empty),
-        _ if signer::in_force(&config.credential, &node.state().root).is_none() => fail(REPLACED_KEY.to_string()),
+        _ if signer::effective_credential(&config.credential, &node.state().root).is_none() => {
+            fail(REPLACED_KEY.to_string())
+        }
         _ => Ok((node, identity)),
     }
 }
@@ -336,27 +342,27 @@ fn new_directory(id: u64) -> Result<Identity, MetaError> {
 
 /// Exchanges cluster incarnations with the servers at `others`, so that any server from before a metadata recovery
 /// stops serving.
-async fn greet(others: Vec<String>, myself: Myself, handle: Handle) {
+async fn exchange_incarnations(others: Vec<String>, local: LocalMember, handle: Handle) {
     handle
         .succession
-        .compare(&MetaClient::new(others, myself.identity))
+        .compare(&MetaClient::new(others, local.identity))
         .await;
 }
 
 /// Retries `AddMember` until the cluster accepts this server or rejects its id.
-async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
-    let client = MetaClient::new(others, myself.identity);
+async fn join(others: Vec<String>, local: LocalMember, handle: Handle) {
+    let client = MetaClient::new(others, local.identity);
     handle.succession.compare(&client).await;
     let request = AddMemberRequest {
-        id: myself.id,
-        address: myself.address,
-        directory: myself.directory,
+        id: local.id,
+        address: local.address,
+        directory: local.directory,
     };
     while let Err(error) = client.add_member(request.clone()).await {
         tracing::error!("can't be added to the cluster: {error}");
         if matches!(error.code, Code::InvalidMember | Code::FeatureLevel) {
             // If the queue is full, the next attempt reports the rejection again.
-            let _ = handle.offer(Event::Rejected(Refusal::new(error.code, error.message)));
+            let _ = handle.try_send(Event::Rejected(Refusal::new(error.code, error.message)));
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
@@ -368,13 +374,13 @@ pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, 
 
 async fn serve(
     listener: TcpListener,
-    myself: &Myself,
+    local: &LocalMember,
 
     handle: Handle,
-    end: oneshot::Receiver<End>,
+    end: oneshot::Receiver<ExitReason>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), &myself.dir);
+    let calls = ServiceContext::new(handle.clone(), local.id, local.identity.clone(), &local.dir);
     let (admitted, connections) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tonic::transport::Server::builder()
@@ -383,25 +389,25 @@ async fn serve(
         .initial_stream_window_size(RPC_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE.0))
         .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .serve_with_incoming_shutdown(Metered::new(&calls), ReceiverStream::new(connections), async {
+        .serve_with_incoming_shutdown(MeteredService::new(&calls), ReceiverStream::new(connections), async {
             // Stop whether the signal was sent or its sender was dropped.
             let _ = stopped.await;
         });
     tokio::pin!(server, shutdown, end);
     let result = tokio::select! {
         ended = &mut end => Err(match ended {
-            Ok(End::Removed) => MetaError::Removed(myself.id),
-            Ok(End::Rejected(refusal)) => MetaError::Rejected(refusal.message),
-            Ok(End::Failed(error)) => MetaError::Node(error),
-            Ok(End::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
+            Ok(ExitReason::Removed) => MetaError::Removed(local.id),
+            Ok(ExitReason::Rejected(refusal)) => MetaError::Rejected(refusal.message),
+            Ok(ExitReason::Failed(error)) => MetaError::Node(error),
+            Ok(ExitReason::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
         }),
         result = &mut server => {
             return Err(MetaError::Service(result.err().map_or("it closed".to_string(), |error| error.to_string())));
         }
-        () = listener::run(listener, myself.identity.clone(), admitted) => unreachable!("the gate never ends"),
+        () = listener::run(listener, local.identity.clone(), admitted) => unreachable!("the gate never ends"),
         () = &mut shutdown => Ok(()),
     };
-    handle.wind_down().await;
+    handle.begin_shutdown().await;
     drop(stop);
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
     result

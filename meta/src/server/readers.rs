@@ -26,7 +26,7 @@ struct Reader {
 
 impl Readers {
     /// Records the snapshots that the client process `who` has `open`, replacing its previous report.
-    pub(crate) fn heard(
+    pub(crate) fn record(
         &mut self,
         who: (String, ClientId),
         address: String,

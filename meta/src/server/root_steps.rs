@@ -9,7 +9,7 @@ use cairn_proto::ids::{ClientId, NodeId};
 use cairn_proto::time::Time;
 use cairn_trust::RootStep;
 
-use super::driver::World;
+use super::driver::Context;
 use crate::limits::{CONNECTIONS_MAX, ROOT_MISSING_MAX, ROOT_RETURN_MS, ROOT_SCAN_MS};
 use crate::state::command::EndRootStep;
 
@@ -24,10 +24,10 @@ pub(crate) struct RootSteps {
     scanned: Time,
 }
 
-impl World<'_> {
-    pub(crate) fn heard_client_step(&mut self, client: (ClientId, String), step: RootStep) {
-        let steps = &mut self.soft.root_steps;
-        let listeners = &self.soft.listeners;
+impl Context<'_> {
+    pub(crate) fn record_client_step(&mut self, client: (ClientId, String), step: RootStep) {
+        let steps = &mut self.leader.root_steps;
+        let listeners = &self.leader.listeners;
         if steps.clients.len() >= steps.prune_at {
             let open = std::collections::BTreeSet::from_iter(listeners.clients());
             let holders = &self.state.watchlist().clients;
@@ -43,16 +43,16 @@ impl World<'_> {
     /// Ignores the credentials and nodes in `without`. `None` if no rotation is in progress.
     pub(crate) fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
         let state = self.state;
-        let steps = &self.soft.root_steps;
+        let steps = &self.leader.root_steps;
         let change = state.root.change.as_ref()?;
         let wanted = change.step();
-        let now_ms = self.clocks().passed_ms();
+        let now_ms = self.clocks().expiry_ms();
         let lags = |step: Option<&RootStep>| step.is_none_or(|step| !step.reaches(wanted));
         let counts = |name: &String| {
             let known = state.principals.get(name).filter(|_| !without.contains(name));
             known.is_some_and(|it| it.expires_ms.is_none_or(|end_ms| now_ms < end_ms))
         };
-        let is_new = self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(ROOT_RETURN_MS);
+        let is_new = self.now.saturating_since(self.leader.heal.leader_since) < Duration::from_millis(ROOT_RETURN_MS);
         let members = state.members().keys().filter(|id| lags(steps.members.get(*id)));
         let nodes = state.nodes().iter().filter(|(id, node)| {
             lags(steps.nodes.get(*id)) && counts(&node.principal) && !without.contains(&node.name)
@@ -66,7 +66,7 @@ impl World<'_> {
             .clients
             .keys()
             .cloned()
-            .chain(self.soft.listeners.clients());
+            .chain(self.leader.listeners.clients());
         let clients = clients.filter(|client| lags(steps.clients.get(client)) && counts(&client.1));
         let missing = members
             .map(|id| format!("metadata server {id}"))
@@ -92,10 +92,10 @@ impl World<'_> {
             .change
             .as_ref()
             .filter(|it| it.number() == 1 && !self.state.is_recovering())?;
-        if self.now.saturating_since(self.soft.root_steps.scanned) < Duration::from_millis(ROOT_SCAN_MS) {
+        if self.now.saturating_since(self.leader.root_steps.scanned) < Duration::from_millis(ROOT_SCAN_MS) {
             return None;
         }
-        self.soft.root_steps.scanned = self.now;
+        self.leader.root_steps.scanned = self.now;
         self.root_rotation(&[])?
             .missing
             .is_empty()

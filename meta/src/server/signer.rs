@@ -14,10 +14,10 @@ use crate::state::root::RootHistory;
 pub(crate) struct Signer {
     /// The server's own identity, and the operator identity that it uses to read the list of metadata servers.
     identities: [(Identity, Role); 2],
-    now: Mutex<Now>,
+    current: Mutex<SignerState>,
 }
 
-struct Now {
+struct SignerState {
     files: watch::Receiver<Credential>,
     /// The last usable credential file. `history` is the root key history that it was last combined with.
     file: Credential,
@@ -27,7 +27,7 @@ struct Now {
 
 /// Returns `file` adjusted to `history`: with the currently trusted roots, and with the cluster key that should sign.
 /// `None` if the file has no trusted cluster key.
-pub(crate) fn in_force(file: &Credential, history: &RootHistory) -> Option<Credential> {
+pub(crate) fn effective_credential(file: &Credential, history: &RootHistory) -> Option<Credential> {
     let change = history.change.as_ref();
     // A server that replays its log passes through rotation steps that its credential file has already completed.
     let change = change.filter(|change| !file.former_roots.contains(&change.roots.old));
@@ -54,14 +54,14 @@ impl Signer {
     pub(crate) fn new(files: watch::Receiver<Credential>, operator: Identity) -> Option<Signer> {
         let file = files.borrow().clone();
         let history = RootHistory::default();
-        let chosen = in_force(&file, &history)?;
+        let chosen = effective_credential(&file, &history)?;
         let authority = Arc::new(chosen.authority()?);
         Some(Signer {
             identities: [
-                (Identity::new(&chosen.self_made(Role::Meta)?), Role::Meta),
+                (Identity::new(&chosen.self_issued(Role::Meta)?), Role::Meta),
                 (operator, Role::Operator),
             ],
-            now: Mutex::new(Now {
+            current: Mutex::new(SignerState {
                 files,
                 file,
                 history,
@@ -75,12 +75,12 @@ impl Signer {
     }
 
     pub(crate) fn authority(&self) -> Arc<Authority> {
-        lock(&self.now).authority.clone()
+        lock(&self.current).authority.clone()
     }
 
     /// Returns a consistent snapshot of the signing root, all trusted roots, and their certificates.
     pub(crate) fn roots(&self) -> (Arc<Authority>, Roots, Vec<Vec<u8>>) {
-        let now = lock(&self.now);
+        let now = lock(&self.current);
         let authority = now.authority.clone();
         let roots = self.identity().roots();
         let change = now.history.change.clone();
@@ -92,7 +92,7 @@ impl Signer {
     /// Returns the root key rotation step that this server has reached. That is no step at all until it has the new
     /// cluster key.
     pub(crate) fn step(&self) -> RootStep {
-        let now = lock(&self.now);
+        let now = lock(&self.current);
         let key = self.identity().key();
         let is_new = now.file.old_cluster_key.is_some() && now.file.roots.newest() == key.roots().newest();
         if is_new || key.issuer == key.roots().newest() {
@@ -105,17 +105,19 @@ impl Signer {
     /// Updates the signer from `history` and the credential file. Returns whether the trusted roots or the signing root
     /// have changed.
     pub(crate) fn follow(&self, history: &RootHistory) -> bool {
-        let mut now = lock(&self.now);
+        let mut now = lock(&self.current);
         if now.history == *history && !now.files.has_changed().unwrap_or(false) {
             return false;
         }
         now.history = history.clone();
         let file = now.files.borrow_and_update().clone();
         let own = self.identity().key();
-        if file.roots.0.iter().any(|root| own.roots().0.contains(root)) && in_force(&file, history).is_some() {
+        if file.roots.0.iter().any(|root| own.roots().0.contains(root))
+            && effective_credential(&file, history).is_some()
+        {
             now.file = file;
         }
-        let chosen = in_force(&now.file, history);
+        let chosen = effective_credential(&now.file, history);
         let Some((authority, chosen)) = chosen.as_ref().and_then(Credential::authority).zip(chosen) else {
             tracing::error!("the cluster key of this server was replaced: give it a new credential, and restart it");
             return false;
@@ -125,7 +127,7 @@ impl Signer {
         }
         now.authority = Arc::new(authority);
         for (identity, role) in &self.identities {
-            identity.replace(&chosen.self_made(*role).expect("it has the cluster key"));
+            identity.replace(&chosen.self_issued(*role).expect("it has the cluster key"));
         }
         true
     }

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::internal::{HeldGroup, ReportInventoryRequest};
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::time::Time;
+use cairn_proto::volume_report::VolumeReport;
 
-use super::driver::{World, unix_ms};
+use super::driver::{Context, unix_ms};
 use crate::limits::START_DOUBT_MS;
 use crate::state::model::{Group, Volume};
 use crate::state::{Refusal, State};
@@ -47,7 +47,7 @@ struct Claim {
 impl Evidence {
     /// Records a node's registration. `proven` gives, for each device, the highest volume id for which it has presented
     /// a signed configuration.
-    pub(crate) fn heard_registration(
+    pub(crate) fn record_registration(
         &mut self,
         state: &State,
         node: NodeId,
@@ -60,15 +60,15 @@ impl Evidence {
 
     /// Rejects a heartbeat that reports a never-issued volume `id`, unless the node has registered with this leader.
     /// Only a registration can carry the proof.
-    pub(crate) fn check_proof_was_asked(&self, state: &State, node: NodeId, id: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_proof_requested(&self, state: &State, node: NodeId, id: u64) -> Result<(), Refusal> {
         if id <= state.last_volume || self.registered.contains(&node) {
             return Ok(());
         }
-        let words = format!("node {node} has volume {id}, which the metadata lacks: register it again");
-        Err(Refusal::new(Code::NodeNotFound, words))
+        let message = format!("node {node} has volume {id}, which the metadata lacks: register it again");
+        Err(Refusal::new(Code::NodeNotFound, message))
     }
 
-    pub(crate) fn heard_last_volume(&mut self, state: &State, device: DeviceId, id: u64) {
+    pub(crate) fn record_last_volume(&mut self, state: &State, device: DeviceId, id: u64) {
         if id <= state.last_volume {
             self.later_ids.remove(&device);
         }
@@ -77,12 +77,12 @@ impl Evidence {
     /// Compares one inventory page with `state`, which must have been read after the page was listed. `signed` is the
     /// root-signed part of the page's proof. Returns a volume id if the page must be resent with a proof for that
     /// volume.
-    pub(crate) fn heard_inventory(
+    pub(crate) fn record_inventory(
         &mut self,
         state: &State,
         device: DeviceId,
         page: &ReportInventoryRequest,
-        signed: Option<&FoundVolume>,
+        signed: Option<&VolumeReport>,
     ) -> Option<VolumeId> {
         let claims = page
             .groups
@@ -109,7 +109,7 @@ impl Evidence {
     }
 
     /// Whether `device` has a credible claim to newer information about volume `id` than the state.
-    fn doubts(&self, state: &State, device: &DeviceId, id: VolumeId) -> bool {
+    fn has_newer_claim(&self, state: &State, device: &DeviceId, id: VolumeId) -> bool {
         let claim = |device: &DeviceId| self.later_changes.get(device)?.get(&id);
         let Some((own, volume)) = claim(device).zip(state.volumes().get(&id)) else {
             return false;
@@ -131,7 +131,10 @@ impl Evidence {
 /// not a member of the volume's groups.
 fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim> {
     let id = VolumeId(held.volume_id);
-    let volume = state.volumes().get(&id).filter(|_| !state.wants_found(device))?;
+    let volume = state
+        .volumes()
+        .get(&id)
+        .filter(|_| !state.awaits_replica_report(device))?;
     let mut groups = state.groups_of(id).filter(|(_, group)| group.has(device)).peekable();
     groups.peek()?;
     let claim = Claim {
@@ -150,45 +153,47 @@ fn is_later_table(volume: &Volume, revision: u32, generation: u32) -> bool {
 
 /// Whether `signed` proves that the state is an old copy. Records signed before a recovery prove nothing, because a
 /// node can keep them.
-fn is_proof(state: &State, signed: &FoundVolume) -> bool {
+fn is_proof(state: &State, signed: &VolumeReport) -> bool {
     let has_later_epoch = signed.groups.iter().any(|(index, config)| {
         let known = state.groups().get(&GroupId {
             volume: signed.volume,
             index: *index,
         });
-        known.is_some_and(|known| config.age() > known.config().age())
+        known.is_some_and(|known| config.order_key() > known.config().order_key())
     });
     let table = state.volumes().get(&signed.volume).zip(signed.table.as_ref());
     has_later_epoch
         || table.is_some_and(|(volume, it)| is_later_table(volume, it.table.revision().0, it.stamp.generation.get()))
 }
 
-impl World<'_> {
+impl Context<'_> {
     /// Fails if any device has newer information than the replicated state, which means that the state may be an old
     /// copy.
     pub(crate) fn check_not_behind(&self) -> Result<(), Refusal> {
         self.check_ids_are_new()?;
-        let evidence = &self.soft.evidence;
+        let evidence = &self.leader.evidence;
         self.check_none(evidence.later_changes.iter().filter_map(|(device, claims)| {
-            let id = claims.keys().find(|id| evidence.doubts(self.state, device, **id))?;
+            let id = claims
+                .keys()
+                .find(|id| evidence.has_newer_claim(self.state, device, **id))?;
             Some((device, Some(*id)))
         }))
     }
 
     /// Fails if a device has a volume id that the state has not issued, so that the next volume could get a used id.
     pub(crate) fn check_ids_are_new(&self) -> Result<(), Refusal> {
-        self.check_none(self.soft.evidence.later_ids.iter().map(|device| (device, None)))
+        self.check_none(self.leader.evidence.later_ids.iter().map(|device| (device, None)))
     }
 
     /// Fails with a retryable error if the next generation of volume `id` may have been granted before, because the
     /// state may be an old copy.
     pub(crate) fn check_grant_is_new(&self, id: VolumeId) -> Result<(), Refusal> {
-        let evidence = &self.soft.evidence;
+        let evidence = &self.leader.evidence;
         let volume = &self.state.volumes()[&id];
         let later = evidence
             .later_changes
             .iter()
-            .filter(|(device, _)| evidence.doubts(self.state, device, id));
+            .filter(|(device, _)| evidence.has_newer_claim(self.state, device, id));
         self.check_none(later.map(|(device, _)| (device, Some(id))))
             .map_err(|why| Refusal::new(Code::Recovering, why.message))?;
         let uptime = self.now.saturating_since(Time::ZERO);
@@ -212,8 +217,9 @@ impl World<'_> {
         mut devices: impl Iterator<Item = (&'a DeviceId, Option<VolumeId>)>,
     ) -> Result<(), Refusal> {
         let known = |id: &DeviceId| self.state.devices().get(id);
-        let counts =
-            |id: &&DeviceId| known(id).is_some_and(|device| device.is_in_use() && !self.state.is_shut_out(device));
+        let counts = |id: &&DeviceId| {
+            known(id).is_some_and(|device| device.is_in_use() && !self.state.is_device_revoked(device))
+        };
         let Some((device, volume)) = devices.find(|(device, _)| counts(device)) else {
             return Ok(());
         };
@@ -221,12 +227,12 @@ impl World<'_> {
         let about = volume
             .map(|volume| format!(" about volume `{}`", volume.name))
             .unwrap_or_default();
-        let words = format!(
+        let message = format!(
             "device {device} knows more than the metadata{about}. If the metadata is an old copy, stop its servers, \
              and run `cairn meta recover --from-dir` (or `cairn dev --recover`). If not, the device's node lies: \
              revoke it"
         );
-        Err(Refusal::new(Code::MetadataBehind, words))
+        Err(Refusal::new(Code::MetadataBehind, message))
     }
 }
 

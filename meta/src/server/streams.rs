@@ -11,18 +11,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::limits::{PIECE_BYTES_MAX, PIECE_TIMEOUT_MS, PIECES_QUEUED_MAX};
-use crate::log::snapshot_file::{self, Received};
+use crate::log::snapshot_file::{self, ReceivedSnapshot};
 
 pub(crate) const PIECE_TIMEOUT: Duration = Duration::from_millis(PIECE_TIMEOUT_MS);
 
-pub(crate) type Pieces<T> = ReceiverStream<Result<T, Status>>;
+pub(crate) type PieceStream<T> = ReceiverStream<Result<T, Status>>;
 
 /// Runs `write` on another thread and returns its output as a stream of pieces. The stream ends if the receiver stalls,
 /// because it would otherwise keep an old state in memory.
 pub(crate) fn send<T: Send + 'static>(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     piece: fn(Vec<u8>) -> T,
-) -> Pieces<T> {
+) -> PieceStream<T> {
     let (written, mut queue) = mpsc::channel(PIECES_QUEUED_MAX);
     let (sender, pieces) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
@@ -41,15 +41,15 @@ pub(crate) fn send<T: Send + 'static>(
 }
 
 /// Stores and decodes a streamed Raft snapshot on another thread. That thread has finished when this function returns.
-pub(crate) async fn receive(dir: PathBuf, mut pieces: Streaming<SnapshotPiece>) -> Result<Received, Status> {
+pub(crate) async fn receive(dir: PathBuf, mut pieces: Streaming<SnapshotPiece>) -> Result<ReceivedSnapshot, Status> {
     let (sender, queue) = mpsc::channel(PIECES_QUEUED_MAX);
     let decoding =
         tokio::task::spawn_blocking(move || snapshot_file::receive(&dir, &mut Source(queue, Default::default())));
     let passing = async move {
-        let silent = |_| Status::unavailable("the other end sends nothing any more");
+        let timed_out = |_| Status::unavailable("the other end sends nothing any more");
         while let Some(piece) = tokio::time::timeout(PIECE_TIMEOUT, pieces.message())
             .await
-            .map_err(silent)??
+            .map_err(timed_out)??
             && sender.send(piece.data).await.is_ok()
         {}
         Ok(())

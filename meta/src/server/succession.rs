@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use cairn_api::client::show_card;
+use cairn_api::client::attach_card;
 use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::level::Level;
 use tonic::Status;
 
-use crate::api::call::refuse;
+use crate::api::call::refusal_status;
 use crate::log::{LogError, file};
 use crate::server::lock;
 use crate::server::signer::Signer;
@@ -90,7 +90,7 @@ impl Succession {
 
     /// Records an incarnation card that a peer has presented. Ignores a card that is forged or not newer than the known
     /// ones.
-    pub(crate) fn hear_of(&self, card: Option<IncarnationCard>) {
+    pub(crate) fn record_card(&self, card: Option<IncarnationCard>) {
         let mut cards = lock(&self.cards);
         let highest = cards.highest().map(IncarnationCard::incarnation);
         let Some(card) = card.filter(|card| Some(card.incarnation()) > highest) else {
@@ -113,10 +113,10 @@ impl Succession {
     /// responses.
     pub(crate) async fn compare(&self, client: &MetaClient) {
         if let Some(card) = self.card() {
-            client.hear_of(card);
+            client.observe_incarnation(card);
         }
-        client.survey().await;
-        self.hear_of(client.incarnation());
+        client.discover_incarnation().await;
+        self.record_card(client.incarnation());
     }
 
     fn announce(&self) {
@@ -180,12 +180,12 @@ impl Succession {
 }
 
 fn superseded(by: &IncarnationCard) -> Status {
-    let words = format!(
+    let message = format!(
         "this metadata server is superseded: the cluster was recovered at {}. Stop the server, and let it --join with \
          an empty directory",
         by.addresses().join(", ")
     );
-    let mut status = refuse(Refusal::new(Code::Superseded, words));
-    show_card(status.metadata_mut(), Some(by));
+    let mut status = refusal_status(Refusal::new(Code::Superseded, message));
+    attach_card(status.metadata_mut(), Some(by));
     status
 }

@@ -529,7 +529,7 @@ async fn a_server_that_is_not_where_it_says_is_not_added() {
             address: address.to_string(),
             directory: 1,
         };
-        let member = MetaClient::of(&bootstrap(cluster.addresses[&1]).1.self_made(Role::Meta).unwrap());
+        let member = MetaClient::of(&bootstrap(cluster.addresses[&1]).1.self_issued(Role::Meta).unwrap());
         let refused = member.add_member(join).await.unwrap_err();
         assert_eq!(refused.code, Code::MemberUnreachable, "{refused}");
         assert!(refused.message.contains(&address.to_string()), "{refused}");

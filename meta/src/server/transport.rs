@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_api::client::{Connector, card_in, code_of, show_card};
+use cairn_api::client::{Connector, attach_card, card_from_metadata, code_of};
 use cairn_api::internal::members_client::MembersClient;
 use cairn_api::internal::{FetchSnapshotRequest, RaftPiece};
 use cairn_proto::ids::ClusterId;
@@ -17,12 +17,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::driver::{Event, Handle, Myself, unix_ms};
-use super::search::Places;
+use super::discovery::AddressBook;
+use super::driver::{Event, Handle, LocalMember, unix_ms};
 use super::streams;
 use super::succession::Succession;
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
-use crate::log::snapshot_file::Received;
+use crate::log::snapshot_file::ReceivedSnapshot;
 use crate::state::Refusal;
 
 /// Time for which sending one piece of a Raft message may block before the connection is considered dead.
@@ -45,36 +45,36 @@ static LINKS: LazyLock<runtime::Runtime> = LazyLock::new(|| {
         .expect("a server that starts can make one more thread")
 });
 
-struct Outgoing {
+struct OutgoingMessage {
     message: Vec<u8>,
     cluster: Option<ClusterId>,
 }
 
 struct Peer {
     address: String,
-    queue: mpsc::Sender<Outgoing>,
+    queue: mpsc::Sender<OutgoingMessage>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
 pub(crate) struct Transport {
     runtime: runtime::Handle,
     handle: Handle,
-    myself: Myself,
+    local: LocalMember,
     peers: BTreeMap<u64, Peer>,
-    places: Places,
+    addresses: AddressBook,
 }
 
 impl Transport {
     /// Creates the Raft transport. Must be called within a Tokio runtime, which is later used to fetch snapshots.
-    pub(crate) fn new(handle: Handle, myself: Myself) -> Transport {
+    pub(crate) fn new(handle: Handle, local: LocalMember) -> Transport {
         LazyLock::force(&LINKS);
         let runtime = runtime::Handle::current();
         Transport {
             runtime,
             handle,
-            myself,
+            local,
             peers: BTreeMap::new(),
-            places: Places::default(),
+            addresses: AddressBook::default(),
         }
     }
 
@@ -83,15 +83,15 @@ impl Transport {
     }
 
     /// Records that member `id` has advertised `address` or has responded there.
-    pub(crate) fn learn(&mut self, id: u64, address: &str) {
-        self.places.heard(id, address);
+    pub(crate) fn record_address(&mut self, id: u64, address: &str) {
+        self.addresses.record(id, address);
     }
 
     pub(crate) fn send(&mut self, to: u64, address: Option<&str>, cluster: Option<ClusterId>, message: Vec<u8>) {
         if self.succession().is_superseded() {
             return;
         }
-        let Some(address) = self.places.address(to, address) else {
+        let Some(address) = self.addresses.address(to, address) else {
             return;
         };
         if self.peers.get(&to).is_none_or(|peer| peer.address != address) {
@@ -109,24 +109,24 @@ impl Transport {
             return;
         }
         peer.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if peer.queue.try_send(Outgoing { message, cluster }).is_err() {
+        if peer.queue.try_send(OutgoingMessage { message, cluster }).is_err() {
             peer.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             metrics::counter!("cairn_meta_messages_dropped_total").increment(1);
         }
     }
 
-    /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends [`Event::Fetched`]
+    /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends [`Event::SnapshotFetched`]
     /// to the driver when done.
     pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
         tracing::info!(%address, "fetching the leader's snapshot");
         let handle = self.handle.clone();
-        let myself = self.myself.clone();
+        let local = self.local.clone();
         self.runtime.spawn(async move {
             let received = tokio::select! {
-                received = fetch(&address, &myself, &handle.succession) => received,
+                received = fetch(&address, &local, &handle.succession) => received,
                 () = handle.stopping() => return,
             };
-            tokio::task::spawn_blocking(move || handle.deliver(Event::Fetched(offer, received)));
+            tokio::task::spawn_blocking(move || handle.deliver(Event::SnapshotFetched(offer, received)));
         });
     }
 
@@ -139,7 +139,7 @@ impl Transport {
             messages,
             queued_bytes: queued_bytes.clone(),
             handle: self.handle.clone(),
-            myself: self.myself.clone(),
+            local: self.local.clone(),
         };
         LINKS.spawn(link.run());
         Peer {
@@ -153,10 +153,10 @@ impl Transport {
 struct Link {
     to: u64,
     address: String,
-    messages: mpsc::Receiver<Outgoing>,
+    messages: mpsc::Receiver<OutgoingMessage>,
     queued_bytes: Arc<AtomicUsize>,
     handle: Handle,
-    myself: Myself,
+    local: LocalMember,
 }
 
 impl Link {
@@ -175,7 +175,7 @@ impl Link {
                 }
             }
             // This is only a hint, so it may be dropped if the driver is busy.
-            let _ = self.handle.offer(Event::Unreachable(self.to));
+            let _ = self.handle.try_send(Event::Unreachable(self.to));
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSES.1);
             // Drop the messages queued meanwhile: they are stale, and Raft retransmits.
@@ -191,12 +191,12 @@ impl Link {
     /// Connects and sends Raft messages until the connection fails. Returns `Ok` when the queue is closed, or else the
     /// error and whether anything was sent.
     async fn serve(&mut self) -> Result<(), (Status, bool)> {
-        let mut client = dial(&self.address, &self.myself)
+        let mut client = dial(&self.address, &self.local)
             .await
             .map_err(|status| (status, false))?;
         let (pieces, stream) = mpsc::channel(PIECES_MAX);
         let mut request = tonic::Request::new(ReceiverStream::new(stream));
-        show_card(request.metadata_mut(), self.handle.succession.card().as_ref());
+        attach_card(request.metadata_mut(), self.handle.succession.card().as_ref());
         let call = client.deliver(request);
         tokio::pin!(call);
         let mut sent = false;
@@ -223,23 +223,23 @@ impl Link {
         }
     }
 
-    fn split(&self, outgoing: Outgoing) -> Vec<RaftPiece> {
+    fn split(&self, outgoing: OutgoingMessage) -> Vec<RaftPiece> {
         let chunks: Vec<&[u8]> = outgoing.message.chunks(PIECE_BYTES_MAX).collect();
         let count = chunks.len();
         let cluster_id = outgoing.cluster.map(|cluster| cluster.0.to_vec()).unwrap_or_default();
         let piece = |(place, chunk): (usize, &[u8])| RaftPiece {
-            from: self.myself.id,
+            from: self.local.id,
             to: self.to,
-            from_directory: self.myself.directory,
+            from_directory: self.local.directory,
             data: chunk.to_vec(),
             last: place + 1 == count,
-            from_address: self.myself.address.clone(),
+            from_address: self.local.address.clone(),
             cluster_id: cluster_id.clone(),
             unix_ms: unix_ms(),
-            version: self.myself.program.version.clone(),
-            feature_level: self.myself.program.level.0,
-            run: self.myself.program.run,
-            host: self.myself.program.host.clone(),
+            version: self.local.program.version.clone(),
+            feature_level: self.local.program.level.0,
+            run: self.local.program.run,
+            host: self.local.program.host.clone(),
             root_step: self.handle.succession.signer.step().0,
             incarnation: self.handle.succession.incarnation().0,
         };
@@ -251,12 +251,14 @@ impl Link {
     }
 
     fn explain(&self, status: &Status) {
-        self.handle.succession.hear_of(card_in(status.metadata()));
+        self.handle
+            .succession
+            .record_card(card_from_metadata(status.metadata()));
         match code_of(status) {
             Some(code @ (Code::InvalidMember | Code::FeatureLevel)) => {
                 let refusal = Refusal::new(code, status.message());
                 // If the queue is full, the next attempt reports the rejection again.
-                let _ = self.handle.offer(Event::Rejected(refusal));
+                let _ = self.handle.try_send(Event::Rejected(refusal));
             }
             Some(_) => {
                 tracing::warn!(to = self.to, address = %self.address, "messages are refused: {}", status.message())
@@ -266,29 +268,29 @@ impl Link {
     }
 }
 
-async fn dial(address: &str, myself: &Myself) -> Result<MembersClient<Channel>, Status> {
+async fn dial(address: &str, local: &LocalMember) -> Result<MembersClient<Channel>, Status> {
     let invalid = |_| Status::invalid_argument(format!("`{address}` is no address"));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(invalid)?;
     let endpoint = endpoint
         .http2_keep_alive_interval(KEEPALIVE.0)
         .keep_alive_timeout(KEEPALIVE.1);
     let channel = endpoint
-        .connect_with_connector(Connector::new(&myself.identity, &myself.identity.key()))
+        .connect_with_connector(Connector::new(&local.identity, &local.identity.key()))
         .await;
     channel
         .map(MembersClient::new)
         .map_err(|error| Status::from_error(Box::new(error)))
 }
 
-async fn fetch(address: &str, myself: &Myself, succession: &Succession) -> Result<Received, Status> {
+async fn fetch(address: &str, local: &LocalMember, succession: &Succession) -> Result<ReceivedSnapshot, Status> {
     let mut request = tonic::Request::new(FetchSnapshotRequest {
         incarnation: succession.incarnation().0,
     });
-    show_card(request.metadata_mut(), succession.card().as_ref());
-    let open = async { dial(address, myself).await?.fetch_snapshot(request).await };
+    attach_card(request.metadata_mut(), succession.card().as_ref());
+    let open = async { dial(address, local).await?.fetch_snapshot(request).await };
     let opened = tokio::time::timeout(streams::PIECE_TIMEOUT, open).await;
     let pieces = opened.map_err(|_| Status::unavailable("the other end does not answer"))??;
-    streams::receive(myself.dir.clone(), pieces.into_inner()).await
+    streams::receive(local.dir.clone(), pieces.into_inner()).await
 }
 
 async fn send_pieces(pieces: &mpsc::Sender<RaftPiece>, message: Vec<RaftPiece>) -> Result<(), Status> {

@@ -11,8 +11,8 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::DEVICE_FULL_PERCENT;
 use cairn_proto::time::Time;
 
-use super::driver::World;
-use crate::api::convert::heard_devices;
+use super::driver::Context;
+use crate::api::convert::live_devices;
 use crate::limits::{WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, NoteWaits};
@@ -24,47 +24,47 @@ const PROBLEMS_MAX: usize = 10;
 /// reported.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
-    heard: BTreeMap<VolumeId, (WaitReport, Time)>,
+    reports: BTreeMap<VolumeId, (WaitReport, Time)>,
     /// Events about newly blocked guests, which have yet to be proposed.
-    news: NoteWaits,
-    news_at: Time,
+    pending_events: NoteWaits,
+    events_at: Time,
 }
 
 impl Waits {
     /// Returns a command that logs events about newly blocked guests, if one is due. Rate-limited, so that an outage of
     /// thousands of volumes does not push out all other events.
     pub(crate) fn due(&mut self, now: Time, unix_ms: u64) -> Option<Command> {
-        self.heard.retain(|_, (_, at)| is_fresh(*at, now));
-        if self.news.volumes.is_empty() || now < self.news_at {
+        self.reports.retain(|_, (_, at)| is_fresh(*at, now));
+        if self.pending_events.volumes.is_empty() || now < self.events_at {
             return None;
         }
-        self.news_at = now + Duration::from_millis(WAIT_EVENTS_PAUSE_MS);
-        self.news.time_ms = unix_ms;
-        Some(std::mem::take(&mut self.news).into())
+        self.events_at = now + Duration::from_millis(WAIT_EVENTS_PAUSE_MS);
+        self.pending_events.time_ms = unix_ms;
+        Some(std::mem::take(&mut self.pending_events).into())
     }
 
     /// Returns the number of blocked guests and the duration of the longest wait.
     pub(crate) fn totals(&self) -> (usize, Duration) {
-        let longest = self.heard.values().map(|(report, _)| report.waited_ms).max();
-        (self.heard.len(), Duration::from_millis(longest.unwrap_or(0)))
+        let longest = self.reports.values().map(|(report, _)| report.waited_ms).max();
+        (self.reports.len(), Duration::from_millis(longest.unwrap_or(0)))
     }
 }
 
-fn is_fresh(heard: Time, now: Time) -> bool {
-    now.saturating_since(heard) < Duration::from_millis(WAIT_SILENCE_MS)
+fn is_fresh(received_at: Time, now: Time) -> bool {
+    now.saturating_since(received_at) < Duration::from_millis(WAIT_SILENCE_MS)
 }
 
 /// Records a client's `report` that a guest's I/O is blocked, or is no longer blocked.
-pub(crate) fn heard(world: &mut World<'_>, access: &Access, report: WaitReport) {
+pub(crate) fn record_report(world: &mut Context<'_>, access: &Access, report: WaitReport) {
     let id = VolumeId(report.volume_id);
-    if !world.reaches(access, Rpc::ReportAttachments, id) {
+    if !world.may_access(access, Rpc::ReportAttachments, id) {
         return;
     }
     if report.reason() == WaitReason::Unspecified {
-        world.soft.waits.heard.remove(&id);
-    } else if world.soft.waits.heard.insert(id, (report, world.now)).is_none() {
+        world.leader.waits.reports.remove(&id);
+    } else if world.leader.waits.reports.insert(id, (report, world.now)).is_none() {
         let message = of_volume(world, id).map(|wait| wait.message).unwrap_or_default();
-        let news = &mut world.soft.waits.news;
+        let news = &mut world.leader.waits.pending_events;
         match news.volumes.len() < WAIT_EVENTS_MAX {
             true => drop(news.volumes.insert(id, message)),
             false => news.more += 1,
@@ -73,17 +73,17 @@ pub(crate) fn heard(world: &mut World<'_>, access: &Access, report: WaitReport) 
 }
 
 /// Returns the reason and duration of the wait if the guest of volume `id` is blocked.
-pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
+pub(crate) fn of_volume(world: &Context<'_>, id: VolumeId) -> Option<GuestWait> {
     let (report, _) = world
-        .soft
+        .leader
         .waits
-        .heard
+        .reports
         .get(&id)
         .filter(|(_, at)| is_fresh(*at, world.now))?;
-    let volume = world.state.volumes().get(&id)?.shown_name();
+    let volume = world.state.volumes().get(&id)?.display_name();
     let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes / 100 * DEVICE_FULL_PERCENT;
     let reason = match report.reason() {
-        WaitReason::Comparison | WaitReason::Devices if heard_devices(world, id).iter().any(is_full) => {
+        WaitReason::Comparison | WaitReason::Devices if live_devices(world, id).iter().any(is_full) => {
             WaitReason::Space
         }
         reason => reason,
@@ -112,9 +112,9 @@ pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
 }
 
 /// Returns the blocked guests of the volumes that the caller may see, longest wait first.
-pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
-    let ids = world.soft.waits.heard.keys().copied();
-    let ids = ids.filter(|id| world.reaches(access, Rpc::GetVolume, *id));
+pub(crate) fn all(world: &Context<'_>, access: &Access) -> Vec<GuestWait> {
+    let ids = world.leader.waits.reports.keys().copied();
+    let ids = ids.filter(|id| world.may_access(access, Rpc::GetVolume, *id));
     let mut waits: Vec<GuestWait> = ids.filter_map(|id| of_volume(world, id)).collect();
     waits.sort_by_key(|wait| std::cmp::Reverse(wait.waited_ms));
     waits
@@ -122,7 +122,7 @@ pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
 
 /// Converts the first `PROBLEMS_MAX` of `waits` to health problems, plus one that counts the rest. Skips guests blocked
 /// by their tenant's quota, which `tenant-full` covers.
-pub(crate) fn problems(world: &World<'_>, waits: &[GuestWait]) -> Vec<Problem> {
+pub(crate) fn problems(world: &Context<'_>, waits: &[GuestWait]) -> Vec<Problem> {
     let is_at_quota = |wait: &GuestWait| {
         let volume = world.state.volumes().get(&VolumeId(wait.volume_id));
         let tenant = volume.and_then(|it| world.state.tenants().get(&it.tenant));

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use cairn_proto::ids::{Generation, GroupIndex, Layer, VolumeId};
 use cairn_proto::planted::Planted;
-use cairn_proto::tasks::{Reply, Step, TaskAnswer};
+use cairn_proto::tasks::{Reply, Step, TaskResponse};
 use cairn_proto::time::Time;
 
-use super::Turn;
+use super::StepContext;
 use crate::state::State;
-use crate::state::command::{EndAttempt, NumberLayers, Selector};
-use crate::state::history::{Closed, NewSnapshot};
+use crate::state::command::{EndAttempt, NumberLayers, VolumeRef};
+use crate::state::history::{ClosedHead, NewSnapshot};
 
 #[derive(Debug)]
 pub(super) struct Attempt {
@@ -28,7 +28,7 @@ enum Phase {
     /// dead one.
     Preparing,
     Closing,
-    GoingOn,
+    Resuming,
 }
 
 /// One volume's part in a snapshot attempt, with the volume's state at the start of the attempt.
@@ -47,15 +47,15 @@ struct Part {
 }
 
 /// The next thing that a snapshot attempt needs from its job.
-pub(super) enum Next {
+pub(super) enum NextStep {
     Wait,
     Number(NumberLayers),
     Commit(Vec<NewSnapshot>),
     /// A volume's holder has changed or has abandoned the attempt, so a new attempt is needed.
-    StartOver,
+    Restart,
     /// A holder resumed writes before it was told to, so the snapshots would not be of a single point in time.
-    LetGo,
-    GroupWaits(VolumeId, GroupIndex),
+    ResumedEarly,
+    GroupBlocked(VolumeId, GroupIndex),
 }
 
 impl Attempt {
@@ -100,27 +100,27 @@ impl Attempt {
             .map(|part| part.volume)
     }
 
-    pub(super) fn numbered(&mut self, numbers: &BTreeMap<VolumeId, Layer>) {
+    pub(super) fn set_layer_numbers(&mut self, numbers: &BTreeMap<VolumeId, Layer>) {
         for part in &mut self.parts {
             part.number = numbers.get(&part.volume).copied();
         }
         (self.phase, self.repeat_at) = (Phase::Closing, Time::ZERO);
     }
 
-    pub(super) fn heard(&mut self, answer: &TaskAnswer) {
-        let answers_prepare = matches!(answer.reply, Reply::Prepared | Reply::GivenUp { group: Some(_) });
+    pub(super) fn handle_response(&mut self, response: &TaskResponse) {
+        let is_prepare_reply = matches!(response.reply, Reply::Prepared | Reply::Aborted { group: Some(_) });
         let is_meant = |part: &&mut Part| {
-            (part.volume, part.generation) == (answer.volume, answer.generation)
-                && part.number.map_or(answers_prepare, |number| number == answer.number)
+            (part.volume, part.generation) == (response.volume, response.generation)
+                && part.number.map_or(is_prepare_reply, |number| number == response.number)
         };
         if let Some(part) = self.parts.iter_mut().find(is_meant)
-            && part.reply.map(rank) < Some(rank(answer.reply))
+            && part.reply.map(rank) < Some(rank(response.reply))
         {
-            part.reply = Some(answer.reply);
+            part.reply = Some(response.reply);
         }
     }
 
-    pub(super) fn step(&mut self, turn: &mut Turn<'_>) -> Next {
+    pub(super) fn step(&mut self, turn: &mut StepContext<'_>) -> NextStep {
         if let Some(failure) = self.parts.iter().find_map(|part| part.failure(turn.state)) {
             return failure;
         }
@@ -128,40 +128,40 @@ impl Attempt {
             let held = self.parts.iter().filter(|part| part.is_held);
             let volumes = Vec::from_iter(held.map(|part| (part.volume, part.generation)));
             match reused_numbers(turn, &volumes) {
-                Some(numbers) => self.numbered(&numbers),
+                Some(numbers) => self.set_layer_numbers(&numbers),
                 None if volumes.is_empty() => self.phase = Phase::Closing,
-                None => return Next::Number(NumberLayers { volumes }),
+                None => return NextStep::Number(NumberLayers { volumes }),
             }
         }
         let has_closed = |part: &Part| part.hold.is_none() || part.step(Phase::Closing).is_none();
-        let is_early = turn.view.planted.is(Planted::GoOnEarly) && self.parts.iter().any(has_closed);
+        let is_early = turn.observations.planted.is(Planted::GoOnEarly) && self.parts.iter().any(has_closed);
         if self.phase == Phase::Closing && (self.parts.iter().all(has_closed) || is_early) {
-            (self.phase, self.repeat_at) = (Phase::GoingOn, Time::ZERO);
+            (self.phase, self.repeat_at) = (Phase::Resuming, Time::ZERO);
         }
-        if self.phase == Phase::GoingOn && self.awaited().is_none() {
-            return Next::Commit(self.parts.iter().map(Part::snapshot).collect());
+        if self.phase == Phase::Resuming && self.awaited().is_none() {
+            return NextStep::Commit(self.parts.iter().map(Part::snapshot).collect());
         }
         if self.repeat_at <= turn.now {
-            self.repeat_at = turn.next_repetition();
+            self.repeat_at = turn.next_resend();
             for part in &self.parts {
                 if let Some(step) = part.step(self.phase) {
-                    turn.tell(part.volume, step);
+                    turn.send_task(part.volume, step);
                     // This assigns a repair worker only if the holder counts as dead.
-                    turn.view.want_holder(part.volume, turn.now);
+                    turn.observations.request_holder(part.volume, turn.now);
                 }
             }
         }
-        Next::Wait
+        NextStep::Wait
     }
 
     /// Aborts the attempt, so that the holders abandon it now instead of at their timeout.
-    pub(super) fn end(self, turn: &mut Turn<'_>) {
+    pub(super) fn end(self, turn: &mut StepContext<'_>) {
         for part in self.parts {
             if let Some(number) = part.number.filter(|_| part.is_current(turn.state)) {
                 turn.propose(
                     None,
                     EndAttempt {
-                        volume: Selector::Id(part.volume),
+                        volume: VolumeRef::Id(part.volume),
                         generation: part.generation,
                         number,
                     },
@@ -178,7 +178,7 @@ impl Part {
             _ if !self.is_held => None,
             (Phase::Preparing, None) if self.hold.is_some() => Some(Step::Prepare),
             (Phase::Preparing, _) | (_, Some(Reply::Ready { .. })) | (Phase::Closing, Some(Reply::Closed)) => None,
-            (Phase::GoingOn, Some(Reply::Closed)) => Some(Step::GoOn),
+            (Phase::Resuming, Some(Reply::Closed)) => Some(Step::Resume),
             _ => Some(Step::Close { hold: self.hold }),
         }
     }
@@ -190,12 +190,12 @@ impl Part {
         })
     }
 
-    fn failure(&self, state: &State) -> Option<Next> {
+    fn failure(&self, state: &State) -> Option<NextStep> {
         match self.reply {
-            _ if !self.is_current(state) => Some(Next::StartOver),
-            Some(Reply::LetGo) => Some(Next::LetGo),
-            Some(Reply::GivenUp { group }) => {
-                Some(group.map_or(Next::StartOver, |group| Next::GroupWaits(self.volume, group)))
+            _ if !self.is_current(state) => Some(NextStep::Restart),
+            Some(Reply::HoldExpired) => Some(NextStep::ResumedEarly),
+            Some(Reply::Aborted { group }) => {
+                Some(group.map_or(NextStep::Restart, |group| NextStep::GroupBlocked(self.volume, group)))
             }
             _ => None,
         }
@@ -204,7 +204,7 @@ impl Part {
     fn snapshot(&self) -> NewSnapshot {
         let closed = match (self.number, self.reply) {
             // The volume may have grown before the request without the holder knowing yet.
-            (Some(number), Some(Reply::Ready { cut, size_bytes })) => Some(Closed {
+            (Some(number), Some(Reply::Ready { cut, size_bytes })) => Some(ClosedHead {
                 number,
                 cut,
                 size_bytes: size_bytes.max(self.size_bytes),
@@ -228,18 +228,18 @@ fn rank(reply: Reply) -> u8 {
         Reply::Prepared => 0,
         Reply::Closed => 1,
         Reply::Ready { .. } => 2,
-        Reply::LetGo | Reply::GivenUp { .. } => 3,
+        Reply::HoldExpired | Reply::Aborted { .. } => 3,
     }
 }
 
 /// Implements a deliberately injected bug for tests: reuses the layer numbers of an uncommitted attempt. Returns `None`
 /// unless that bug is enabled.
-fn reused_numbers(turn: &Turn<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
+fn reused_numbers(turn: &StepContext<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
     let unused = |(id, _): &(VolumeId, Generation)| {
         let volume = &turn.state.volumes()[id];
         (volume.history.last_number > volume.layer).then_some((*id, volume.history.last_number))
     };
-    turn.view
+    turn.observations
         .planted
         .is(Planted::ReusedNumber)
         .then(|| held.iter().map(unused).collect())?

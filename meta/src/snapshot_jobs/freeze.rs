@@ -12,13 +12,13 @@ use cairn_proto::guests::Guest;
 use cairn_proto::ids::{GuestTurn, VolumeId};
 use cairn_proto::time::Time;
 
-use crate::limits::FREEZE_ANSWER_MS;
+use crate::limits::FREEZE_RESPONSE_MS;
 use crate::state::State;
 use crate::state::history::RequestId;
 
 /// A host's response to an order to freeze a guest's file systems.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum FreezeNews {
+pub(crate) enum FreezeResponse {
     Frozen,
     /// The guest stayed frozen until the leader ordered the thaw.
     Thawed,
@@ -36,21 +36,21 @@ pub(crate) struct FreezeOrder {
     pub(crate) guest: Guest,
     pub(crate) thaws: bool,
     volumes: Vec<(VolumeId, GuestTurn)>,
-    pub(crate) news: Option<FreezeNews>,
+    pub(crate) response: Option<FreezeResponse>,
 }
 
 impl FreezeOrder {
     fn is_open(&self) -> bool {
-        matches!(self.news, None | Some(FreezeNews::Frozen))
+        matches!(self.response, None | Some(FreezeResponse::Frozen))
     }
 
     fn fail(&mut self, why: &str) {
-        self.news = Some(FreezeNews::Failed(why.to_string()));
+        self.response = Some(FreezeResponse::Failed(why.to_string()));
     }
 
-    pub(crate) fn heard(&mut self, news: FreezeNews) {
-        if self.is_open() && (self.thaws || news != FreezeNews::Thawed) {
-            self.news = Some(news);
+    pub(crate) fn handle_response(&mut self, news: FreezeResponse) {
+        if self.is_open() && (self.thaws || news != FreezeResponse::Thawed) {
+            self.response = Some(news);
         }
     }
 }
@@ -90,14 +90,14 @@ impl Freeze {
                     guest: guest.clone(),
                     thaws: false,
                     volumes: Vec::new(),
-                    news: None,
+                    response: None,
                 });
             order.volumes.push((*id, volume.guests.turn));
         }
         Freeze {
             orders: orders.into_values().collect(),
             without_order,
-            until: now + Duration::from_millis(FREEZE_ANSWER_MS),
+            until: now + Duration::from_millis(FREEZE_RESPONSE_MS),
         }
     }
 
@@ -107,30 +107,32 @@ impl Freeze {
 
     /// Whether a host's response is still outstanding. Once the deadline has passed, marks the unanswered orders as
     /// failed.
-    pub(super) fn waits(&mut self, now: Time) -> bool {
+    pub(super) fn is_waiting(&mut self, now: Time) -> bool {
         let is_late = now >= self.until;
-        let mut silent = self.open_orders().filter(|order| order.news.is_none() || order.thaws);
+        let mut outstanding = self
+            .open_orders()
+            .filter(|order| order.response.is_none() || order.thaws);
         if is_late {
-            silent
+            outstanding
                 .by_ref()
                 .for_each(|order| order.fail("the guest or its host did not answer in time"));
         }
-        silent.next().is_some()
+        outstanding.next().is_some()
     }
 
     /// Orders the hosts to thaw their guests; call it once all cuts are made. Returns the volumes that were not frozen,
     /// with the reasons, or `None` while responses are outstanding.
     pub(super) fn thaw(&mut self, state: &State, now: Time) -> Option<BTreeMap<VolumeId, String>> {
         for order in self.orders.iter_mut().filter(|order| !order.thaws) {
-            (order.thaws, self.until) = (true, now + Duration::from_millis(FREEZE_ANSWER_MS));
+            (order.thaws, self.until) = (true, now + Duration::from_millis(FREEZE_RESPONSE_MS));
         }
-        if self.waits(now) {
+        if self.is_waiting(now) {
             return None;
         }
         let mut unfrozen = self.without_order.clone();
         for order in &self.orders {
             for (id, turn) in &order.volumes {
-                if let Some(FreezeNews::Failed(why)) = &order.news {
+                if let Some(FreezeResponse::Failed(why)) = &order.response {
                     unfrozen.insert(*id, why.clone());
                 } else if state.volumes().get(id).is_none_or(|volume| volume.guests.turn != *turn) {
                     unfrozen.insert(*id, "a guest has taken the volume meanwhile".to_string());
@@ -144,7 +146,7 @@ impl Freeze {
     /// cuts.
     pub(super) fn attempt_ended(&mut self) {
         for order in &mut self.orders {
-            if order.thaws && !matches!(order.news, Some(FreezeNews::Failed(_))) {
+            if order.thaws && !matches!(order.response, Some(FreezeResponse::Failed(_))) {
                 order.fail("the snapshot had to be repeated after the thaw");
             }
         }

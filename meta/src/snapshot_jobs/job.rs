@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::tasks::{Step, TaskAnswer};
+use cairn_proto::tasks::{Step, TaskResponse};
 use cairn_proto::time::Time;
 
-use super::attempt::{Attempt, Next};
+use super::attempt::{Attempt, NextStep};
 use super::freeze::Freeze;
-use super::{Action, Progress, Proposal, Turn, Wish};
+use super::{Action, JobRequest, Progress, Proposal, StepContext};
 use crate::limits::{HOLD_BACK_MS, RELEASE_GRACE_MS};
 use crate::state::access::Caller;
 use crate::state::command::{CreateSnapshots, EvictGuests, RollBack};
@@ -17,10 +17,10 @@ use crate::state::{Outcome, Refusal, State};
 
 #[derive(Debug)]
 pub(super) struct Job {
-    pub(super) wish: Wish,
+    pub(super) request: JobRequest,
     pub(super) by: Option<Caller>,
     /// Time at which the caller last polled the request.
-    pub(super) asked: Time,
+    pub(super) polled_at: Time,
     /// The job's proposal in flight, if any.
     pub(super) proposal: Option<Proposal>,
     /// Outcome of the last proposal, stored until the next step processes it.
@@ -33,18 +33,18 @@ pub(super) struct Job {
     attempt: Option<Attempt>,
     pub(super) freeze: Option<Freeze>,
     /// Number of attempts that have failed because a holder resumed writes too early.
-    missed_instants: usize,
+    early_resumes: usize,
     /// A volume that the job is waiting for: it must get a live holder, or be released with equal replicas.
     awaited: Option<VolumeId>,
     end: Option<Result<(), Refusal>>,
 }
 
 impl Job {
-    pub(super) fn new(wish: Wish, by: Option<Caller>, now: Time) -> Job {
+    pub(super) fn new(request: JobRequest, by: Option<Caller>, now: Time) -> Job {
         Job {
-            wish,
+            request,
             by,
-            asked: now,
+            polled_at: now,
             proposal: None,
             outcome: None,
             commits: false,
@@ -52,13 +52,13 @@ impl Job {
             due: now,
             attempt: None,
             freeze: None,
-            missed_instants: 0,
+            early_resumes: 0,
             awaited: None,
             end: None,
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.end.is_some()
     }
 
@@ -87,14 +87,14 @@ impl Job {
         })
     }
 
-    pub(super) fn heard(&mut self, answer: &TaskAnswer) {
+    pub(super) fn handle_response(&mut self, response: &TaskResponse) {
         if let Some(attempt) = &mut self.attempt {
-            attempt.heard(answer);
+            attempt.handle_response(response);
         }
     }
 
-    pub(super) fn step(&mut self, turn: &mut Turn<'_>) {
-        if self.is_over() || self.proposal.is_some() {
+    pub(super) fn step(&mut self, turn: &mut StepContext<'_>) {
+        if self.is_finished() || self.proposal.is_some() {
             return;
         }
         match self.advance(turn) {
@@ -105,14 +105,14 @@ impl Job {
         self.stop(turn);
     }
 
-    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn stop(&mut self, turn: &mut StepContext<'_>) {
         self.end_attempt(turn);
         self.freeze = None;
-        turn.actions.push(Action::Ended(self.wish.id()));
+        turn.actions.push(Action::Ended(self.request.id()));
     }
 
-    fn end_attempt(&mut self, turn: &mut Turn<'_>) {
-        self.due = turn.next_repetition();
+    fn end_attempt(&mut self, turn: &mut StepContext<'_>) {
+        self.due = turn.next_resend();
         if let Some(attempt) = self.attempt.take() {
             attempt.end(turn);
             self.freeze.iter_mut().for_each(Freeze::attempt_ended);
@@ -120,61 +120,63 @@ impl Job {
     }
 
     /// Processes the last outcome, and starts or continues an attempt. Returns whether the request is complete.
-    fn advance(&mut self, turn: &mut Turn<'_>) -> Result<bool, Refusal> {
+    fn advance(&mut self, turn: &mut StepContext<'_>) -> Result<bool, Refusal> {
         match (self.outcome.take(), std::mem::take(&mut self.commits)) {
             (Some(Ok(_)), true) => return Ok(true),
-            (Some(Ok(Outcome::Numbered(numbers))), _) => self.attempt.iter_mut().for_each(|it| it.numbered(&numbers)),
+            (Some(Ok(Outcome::Numbered(numbers))), _) => {
+                self.attempt.iter_mut().for_each(|it| it.set_layer_numbers(&numbers))
+            }
             (Some(Err(refusal)), _) if is_final(refusal.code) => return Err(refusal),
             (Some(Err(_)), _) => self.end_attempt(turn),
             (Some(Ok(_)) | None, _) => {}
         }
         if self.attempt.is_none() && self.due <= turn.now {
             // A proposal whose outcome was not known may have been committed.
-            if self.wish.is_done(turn.state) {
+            if self.request.is_done(turn.state) {
                 return Ok(true);
             }
-            (self.due, self.awaited) = (turn.next_repetition(), None);
-            match self.wish.clone() {
-                Wish::Snapshots { names, details } => {
+            (self.due, self.awaited) = (turn.next_resend(), None);
+            match self.request.clone() {
+                JobRequest::Snapshots { names, details } => {
                     turn.state.check_snapshots(&names, &details)?;
                     self.begin_attempt(turn, &names, details.freeze);
                 }
-                Wish::RollBack(rollback) => self.roll_back(turn, rollback)?,
+                JobRequest::RollBack(rollback) => self.roll_back(turn, rollback)?,
             }
         }
         self.continue_attempt(turn).map(|()| false)
     }
 
-    fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)], freezes: bool) {
+    fn begin_attempt(&mut self, turn: &mut StepContext<'_>, names: &[(VolumeId, String)], freezes: bool) {
         for (id, _) in names {
             let volume = &turn.state.volumes()[id];
             // Do not start an attempt while a holder is dead. *Why:* 1. Attempts keep the repair workers of the other
             // volumes attached. 2. Their node has no slot for another worker. 3. The dead holder is never displaced.
-            let is_dead = turn.view.displaceable(*id, turn.state, turn.now).is_some();
+            let is_dead = turn.observations.displaceable(*id, turn.state, turn.now).is_some();
             if is_dead || (volume.holder.is_none() && !volume.is_at_rest()) {
-                turn.view.want_holder(*id, turn.now);
+                turn.observations.request_holder(*id, turn.now);
                 self.awaited = Some(*id);
             }
         }
         if self.awaited.is_none() && names.iter().all(|(id, _)| !turn.busy.contains(id)) {
-            let begin = || Freeze::new(turn.state, turn.now, self.wish.id(), names);
-            if freezes && self.freeze.get_or_insert_with(begin).waits(turn.now) {
+            let begin = || Freeze::new(turn.state, turn.now, self.request.id(), names);
+            if freezes && self.freeze.get_or_insert_with(begin).is_waiting(turn.now) {
                 return;
             }
-            let hold = Duration::from_millis(HOLD_BACK_MS[self.missed_instants]);
+            let hold = Duration::from_millis(HOLD_BACK_MS[self.early_resumes]);
             self.attempt = Some(Attempt::new(turn.state, names, hold));
             turn.busy.extend(self.attempted());
         }
     }
 
-    fn continue_attempt(&mut self, turn: &mut Turn<'_>) -> Result<(), Refusal> {
-        let (Some(attempt), Wish::Snapshots { details, .. }) = (&mut self.attempt, &self.wish) else {
+    fn continue_attempt(&mut self, turn: &mut StepContext<'_>) -> Result<(), Refusal> {
+        let (Some(attempt), JobRequest::Snapshots { details, .. }) = (&mut self.attempt, &self.request) else {
             return Ok(());
         };
         match attempt.step(turn) {
-            Next::Wait => {}
-            Next::Number(command) => self.proposal = Some(turn.propose(None, command)),
-            Next::Commit(snapshots) => {
+            NextStep::Wait => {}
+            NextStep::Number(command) => self.proposal = Some(turn.propose(None, command)),
+            NextStep::Commit(snapshots) => {
                 let mut details = details.clone();
                 if let Some(freeze) = &mut self.freeze {
                     let Some(unfrozen) = freeze.thaw(turn.state, turn.now) else {
@@ -185,26 +187,26 @@ impl Job {
                 let command = CreateSnapshots { snapshots, details };
                 (self.proposal, self.commits) = (Some(turn.propose(self.by.clone(), command)), true);
             }
-            Next::StartOver => self.end_attempt(turn),
-            Next::LetGo if self.missed_instants + 1 < HOLD_BACK_MS.len() => {
-                self.missed_instants += 1;
+            NextStep::Restart => self.end_attempt(turn),
+            NextStep::ResumedEarly if self.early_resumes + 1 < HOLD_BACK_MS.len() => {
+                self.early_resumes += 1;
                 self.end_attempt(turn);
             }
-            Next::LetGo => {
-                let words = "the clients of the volumes answer too slowly for snapshots of one instant: try again, or \
+            NextStep::ResumedEarly => {
+                let message = "the clients of the volumes answer too slowly for snapshots of one instant: try again, or \
                              take them one by one";
-                return Err(Refusal::new(Code::NotAtOneInstant, words));
+                return Err(Refusal::new(Code::NotAtOneInstant, message));
             }
-            Next::GroupWaits(id, group) => {
+            NextStep::GroupBlocked(id, group) => {
                 let name = &turn.state.volumes()[&id].name;
-                let words = format!("group {group} of volume `{name}` waits for its replicas: see `cairn status`");
-                return Err(Refusal::new(Code::GroupWaits, words));
+                let message = format!("group {group} of volume `{name}` waits for its replicas: see `cairn status`");
+                return Err(Refusal::new(Code::GroupWaits, message));
             }
         }
         Ok(())
     }
 
-    fn roll_back(&mut self, turn: &mut Turn<'_>, rollback: RollBack) -> Result<(), Refusal> {
+    fn roll_back(&mut self, turn: &mut StepContext<'_>, rollback: RollBack) -> Result<(), Refusal> {
         let is_early = turn.now.saturating_since(self.began) < Duration::from_millis(RELEASE_GRACE_MS);
         match turn.state.check_rollback(&rollback) {
             Err(refusal) if refusal.code == Code::VolumeAttached && is_early => return Ok(()),
@@ -217,10 +219,10 @@ impl Job {
                 continue;
             }
             self.awaited = Some(id);
-            turn.view.want_holder(id, turn.now);
+            turn.observations.request_holder(id, turn.now);
             match volume.is_held_for_guest() {
                 true => evicts |= !volume.is_evicted(),
-                false => turn.tell(id, Step::Settle),
+                false => turn.send_task(id, Step::Settle),
             }
         }
         if evicts {

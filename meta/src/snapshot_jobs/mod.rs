@@ -1,11 +1,11 @@
 //! The snapshot scheduler, with which the leader takes snapshots and rolls volumes back. It sends tasks to holders,
 //! requests repair workers and proposes commands. This module does no I/O.
 //!
-//! Nothing here is durable. A caller repeats its request (a `Wish`) until it gets a result, so a new leader simply
+//! Nothing here is durable. A caller repeats its request (a `JobRequest`) until it gets a result, so a new leader simply
 //! starts over. The state machine validates each command. Safety depends on this module in only two points:
 //!
 //! 1. A layer number is given to only one holder, for only one attempt (rule V11).
-//! 2. No holder receives [`Step::GoOn`] before all holders of the attempt have closed their heads.
+//! 2. No holder receives [`Step::Resume`] before all holders of the attempt have closed their heads.
 
 mod attempt;
 mod freeze;
@@ -18,28 +18,28 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, ExportId, VolumeId};
-use cairn_proto::tasks::{Step, Task, TaskAnswer};
+use cairn_proto::tasks::{Step, Task, TaskResponse};
 use cairn_proto::time::Time;
-pub(crate) use freeze::{FreezeNews, FreezeOrder};
+pub(crate) use freeze::{FreezeOrder, FreezeResponse};
 use job::Job;
 
-use crate::heal::View;
-use crate::limits::{REFRESHES, TASK_REPEAT_MS, WISH_KEPT_MS, WISHES_MAX};
+use crate::heal::Observations;
+use crate::limits::{JOB_REQUEST_TTL_MS, JOB_REQUESTS_MAX, REFRESHES, TASK_REPEAT_MS};
 use crate::state::access::Caller;
 use crate::state::command::{Command, RollBack};
 use crate::state::events::EventKind;
-use crate::state::history::{Details, RequestId};
+use crate::state::history::{RequestId, SnapshotOptions};
 use crate::state::{Outcome, Refusal, State};
 
 /// A request to the leader to take snapshots or to roll volumes back.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Wish {
+pub enum JobRequest {
     /// Take snapshots of one or more volumes at a single point in time.
     Snapshots {
         /// The volumes, each with the name of its snapshot.
         names: Vec<(VolumeId, String)>,
         /// Request id, labels and other options shared by all the snapshots.
-        details: Details,
+        details: SnapshotOptions,
     },
     /// Roll one or more volumes back to snapshots.
     RollBack(RollBack),
@@ -77,7 +77,7 @@ pub enum Action {
         command: Command,
     },
     /// Send a task to a volume's holder. Delivery is best effort.
-    Tell {
+    SendTask {
         /// Client id of the holder's process.
         client: ClientId,
         /// Name of the holder's principal.
@@ -95,8 +95,8 @@ pub enum Action {
 /// reads no clock and keeps nothing durable: after a leader change, callers repeat their requests.
 ///
 /// Inputs:
-/// - `ask`: a caller submits or polls a request.
-/// - `heard`: a holder responds to a task.
+/// - `submit`: a caller submits or polls a request.
+/// - `handle_response`: a holder responds to a task.
 /// - `applied`: a proposed command has an outcome.
 /// - `freeze_orders`: an export fetches its orders to freeze guests, and records its responses.
 /// - `reset`: the leader has changed.
@@ -105,12 +105,12 @@ pub enum Action {
 /// a task to a holder, or wake the waiting callers. Tasks may be lost, so they are resent until the holder responds.
 ///
 /// Example, one snapshot of two volumes that guests are writing:
-/// 1. `ask` creates the job and returns `Progress::Waiting`.
+/// 1. `submit` creates the job and returns `Progress::Waiting`.
 /// 2. `step` sends `Step::Prepare` to both holders, to check that they are alive.
 /// 3. When both have responded, it proposes `NumberLayers`, which allocates a new layer number for each volume.
 /// 4. It sends `Step::Close`. Each holder closes its volume's head and pauses writes.
-/// 5. When both have closed, it sends `Step::GoOn`. The holders resume writes and respond `Ready` with their cuts.
-/// 6. It proposes `CreateSnapshots`. Once that is applied, it emits `Action::Ended`, and the next `ask` returns
+/// 5. When both have closed, it sends `Step::Resume`. The holders resume writes and respond `Ready` with their cuts.
+/// 6. It proposes `CreateSnapshots`. Once that is applied, it emits `Action::Ended`, and the next `submit` returns
 ///    `Progress::Done`.
 ///
 /// If one of the volumes is attached or released in between, the attempt is aborted and a new one starts.
@@ -126,9 +126,9 @@ pub struct SnapshotJobs {
 }
 
 /// The context available to a snapshot or rollback job during one scheduler step.
-struct Turn<'a> {
+struct StepContext<'a> {
     state: &'a State,
-    view: &'a mut View,
+    observations: &'a mut Observations,
     now: Time,
     /// Volumes with a snapshot attempt in progress. A second attempt's new layer number would abort the first.
     busy: BTreeSet<VolumeId>,
@@ -136,19 +136,19 @@ struct Turn<'a> {
     actions: Vec<Action>,
 }
 
-impl Wish {
+impl JobRequest {
     /// Returns the request id, which makes retries idempotent.
     pub fn id(&self) -> RequestId {
         match self {
-            Wish::Snapshots { details, .. } => details.id,
-            Wish::RollBack(rollback) => rollback.id,
+            JobRequest::Snapshots { details, .. } => details.id,
+            JobRequest::RollBack(rollback) => rollback.id,
         }
     }
 
     fn is_done(&self, state: &State) -> bool {
         match self {
-            Wish::Snapshots { names, details } => state.has_taken(names, details),
-            Wish::RollBack(rollback) => state.has_rolled_back(rollback),
+            JobRequest::Snapshots { names, details } => state.has_taken(names, details),
+            JobRequest::RollBack(rollback) => state.has_rolled_back(rollback),
         }
     }
 }
@@ -163,12 +163,12 @@ impl SnapshotJobs {
         };
     }
 
-    /// Starts working on `wish`, or returns its status if it is already known. The job is abandoned [`WISH_KEPT_MS`]
+    /// Starts working on `request`, or returns its status if it is already known. The job is abandoned [`JOB_REQUEST_TTL_MS`]
     /// after the last call.
-    pub fn ask(&mut self, state: &State, now: Time, by: Option<Caller>, wish: Wish) -> Progress {
-        let id = wish.id();
+    pub fn submit(&mut self, state: &State, now: Time, by: Option<Caller>, request: JobRequest) -> Progress {
+        let id = request.id();
         if !self.jobs.contains_key(&id) {
-            if wish.is_done(state) {
+            if request.is_done(state) {
                 return Progress::Done;
             }
             let name = by.as_ref().map(|by| &by.name);
@@ -176,20 +176,23 @@ impl SnapshotJobs {
                 .jobs
                 .values()
                 .filter(|job| job.by.as_ref().map(|by| &by.name) == name);
-            if self.jobs.len() >= WISHES_MAX.0 || own.count() >= WISHES_MAX.1 {
+            if self.jobs.len() >= JOB_REQUESTS_MAX.0 || own.count() >= JOB_REQUESTS_MAX.1 {
                 return Progress::Refused(Refusal::new(Code::Busy, "many snapshots are being taken: try again"));
             }
         }
-        let job = self.jobs.entry(id).or_insert_with(|| Job::new(wish.clone(), by, now));
-        if job.wish != wish {
+        let job = self
+            .jobs
+            .entry(id)
+            .or_insert_with(|| Job::new(request.clone(), by, now));
+        if job.request != request {
             return Progress::Refused(Refusal::new(
                 Code::InvalidArgument,
                 "another request has this id: generate a new one",
             ));
         }
-        job.asked = now;
+        job.polled_at = now;
         let progress = job.progress(state);
-        if job.is_over() {
+        if job.is_finished() {
             self.jobs.remove(&id);
         }
         progress
@@ -197,8 +200,8 @@ impl SnapshotJobs {
 
     /// Processes a holder's response to a task. The caller must have checked that it comes from the principal that
     /// holds the volume.
-    pub fn heard(&mut self, answer: TaskAnswer) {
-        self.jobs.values_mut().for_each(|job| job.heard(&answer));
+    pub fn handle_response(&mut self, response: TaskResponse) {
+        self.jobs.values_mut().for_each(|job| job.handle_response(&response));
     }
 
     /// Iterates over the pending orders for `export` to freeze or thaw its guests' file systems.
@@ -224,12 +227,12 @@ impl SnapshotJobs {
 
     /// Advances all jobs and returns the actions to carry out. The leader calls it after every other method, every
     /// applied command and every tick.
-    pub fn step(&mut self, state: &State, view: &mut View, now: Time) -> Vec<Action> {
+    pub fn step(&mut self, state: &State, view: &mut Observations, now: Time) -> Vec<Action> {
         self.follow(state);
         let busy = self.jobs.values().flat_map(Job::attempted).collect();
-        let mut turn = Turn {
+        let mut turn = StepContext {
             state,
-            view,
+            observations: view,
             now,
             busy,
             last_proposal: &mut self.last_proposal,
@@ -242,13 +245,13 @@ impl SnapshotJobs {
                     .volumes()
                     .get(id)
                     .is_some_and(|it| it.trash.is_some() && it.history.origin.is_some());
-                turn.tell(*id, if is_trash { Step::Settle } else { Step::Refresh });
-                (*due, *count) = (turn.next_repetition(), *count + 1);
+                turn.send_task(*id, if is_trash { Step::Settle } else { Step::Refresh });
+                (*due, *count) = (turn.next_resend(), *count + 1);
             }
             *count < REFRESHES
         });
         self.jobs.retain(|_, job| {
-            let is_wanted = now.saturating_since(job.asked) < Duration::from_millis(WISH_KEPT_MS);
+            let is_wanted = now.saturating_since(job.polled_at) < Duration::from_millis(JOB_REQUEST_TTL_MS);
             if is_wanted {
                 job.step(&mut turn)
             } else {
@@ -278,7 +281,7 @@ impl SnapshotJobs {
     }
 }
 
-impl Turn<'_> {
+impl StepContext<'_> {
     fn propose(&mut self, by: Option<Caller>, command: impl Into<Command>) -> Proposal {
         self.last_proposal.0 += 1;
         self.actions.push(Action::Propose {
@@ -290,7 +293,7 @@ impl Turn<'_> {
     }
 
     /// Sends a task to the volume's holder, if it has one.
-    fn tell(&mut self, id: VolumeId, step: Step) {
+    fn send_task(&mut self, id: VolumeId, step: Step) {
         if let Some(volume) = self.state.volumes().get(&id)
             && let Some(holder) = &volume.holder
         {
@@ -301,7 +304,7 @@ impl Turn<'_> {
                 views: volume.views(),
                 step,
             };
-            self.actions.push(Action::Tell {
+            self.actions.push(Action::SendTask {
                 client: holder.client,
                 principal: holder.principal.clone(),
                 task,
@@ -309,7 +312,7 @@ impl Turn<'_> {
         }
     }
 
-    fn next_repetition(&self) -> Time {
+    fn next_resend(&self) -> Time {
         self.now + Duration::from_millis(TASK_REPEAT_MS)
     }
 }

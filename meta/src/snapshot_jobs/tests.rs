@@ -7,18 +7,18 @@ use cairn_proto::tasks::Reply;
 
 use super::*;
 use crate::heal::{HealSettings, decide};
-use crate::limits::{FREEZE_ANSWER_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS};
+use crate::limits::{FREEZE_RESPONSE_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS};
 use crate::state::command::{Attach, FlattenVolume};
-use crate::state::guests::Owner;
+use crate::state::guests::CurrentGuest;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 
 struct Story {
     fixture: Fixture,
     snapshot_jobs: SnapshotJobs,
-    view: View,
+    view: Observations,
     now: Time,
-    wish: Option<Wish>,
+    wish: Option<JobRequest>,
     progress: Option<Progress>,
     /// The last task of each volume that asks for something.
     tasks: BTreeMap<VolumeId, Task>,
@@ -34,14 +34,14 @@ impl Story {
         fixture.apply(attach("v", 1, false)).unwrap();
         fixture.apply(attach("w", 2, false)).unwrap();
         let names = volumes.iter().map(|id| (*id, "s".to_string())).collect();
-        let wish = (!volumes.is_empty()).then(|| Wish::Snapshots {
+        let wish = (!volumes.is_empty()).then(|| JobRequest::Snapshots {
             names,
-            details: Details::default(),
+            details: SnapshotOptions::default(),
         });
         let mut story = Story {
             fixture,
             snapshot_jobs: SnapshotJobs::default(),
-            view: View::default(),
+            view: Observations::default(),
             now: Time::ZERO,
             wish,
             progress: None,
@@ -56,7 +56,7 @@ impl Story {
         for _ in 0..seconds * 10 {
             self.now += Duration::from_millis(100);
             if let Some(wish) = self.wish.take() {
-                self.progress = Some(self.snapshot_jobs.ask(&self.fixture.0, self.now, None, wish.clone()));
+                self.progress = Some(self.snapshot_jobs.submit(&self.fixture.0, self.now, None, wish.clone()));
                 self.wish = matches!(self.progress, Some(Progress::Waiting(_))).then_some(wish);
             }
             for action in self.snapshot_jobs.step(&self.fixture.0, &mut self.view, self.now) {
@@ -64,15 +64,15 @@ impl Story {
                     Action::Propose { proposal, command, .. } => {
                         self.snapshot_jobs.applied(proposal, self.fixture.apply(command))
                     }
-                    Action::Tell { task, .. } if task.step != Step::Refresh => {
+                    Action::SendTask { task, .. } if task.step != Step::Refresh => {
                         drop(self.tasks.insert(task.volume, task))
                     }
                     _ => {}
                 }
             }
             for number in 1..=self.alive {
-                self.view.heard_node(NodeId(number.into()), self.now);
-                self.view.heard_device(device(number), self.now);
+                self.view.handle_heartbeat(NodeId(number.into()), self.now);
+                self.view.record_device(device(number), self.now);
             }
             decide(&self.fixture.0, &mut self.view, self.now, &HealSettings::default());
         }
@@ -80,7 +80,7 @@ impl Story {
 
     fn answer(&mut self, volumes: &[VolumeId], reply: Reply) {
         for task in volumes.iter().map(|id| &self.tasks[id]) {
-            self.snapshot_jobs.heard(TaskAnswer {
+            self.snapshot_jobs.handle_response(TaskResponse {
                 volume: task.volume,
                 generation: task.generation,
                 number: task.views.last_number,
@@ -128,12 +128,12 @@ impl Story {
             ..Guest::default()
         };
         let last = Default::default();
-        story.fixture.0.volumes.get_mut(&V).unwrap().guests.guest = Some(Owner { guest, last });
-        let details = Details {
+        story.fixture.0.volumes.get_mut(&V).unwrap().guests.guest = Some(CurrentGuest { guest, last });
+        let details = SnapshotOptions {
             freeze: true,
-            ..Details::default()
+            ..SnapshotOptions::default()
         };
-        story.wish = Some(Wish::Snapshots {
+        story.wish = Some(JobRequest::Snapshots {
             names: vec![(V, "s".to_string())],
             details,
         });
@@ -149,10 +149,10 @@ impl Story {
         story
     }
 
-    fn host_says(&mut self, news: FreezeNews) {
+    fn host_says(&mut self, news: FreezeResponse) {
         let principal = &self.fixture.0.volumes()[&V].holder.as_ref().unwrap().principal;
         for order in self.snapshot_jobs.freeze_orders(principal, ExportId::default()) {
-            order.heard(news.clone());
+            order.handle_response(news.clone());
         }
         self.pass(1);
     }
@@ -166,19 +166,19 @@ impl Story {
 
 #[test]
 fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
-    let too_late = FreezeNews::Failed("10 s have passed".to_string());
+    let too_late = FreezeResponse::Failed("10 s have passed".to_string());
     for (last, is_frozen) in [
-        (FreezeNews::Thawed, true),
+        (FreezeResponse::Thawed, true),
         (too_late, false),
-        (FreezeNews::Frozen, false),
+        (FreezeResponse::Frozen, false),
     ] {
         let mut story = Story::freezing();
-        story.host_says(FreezeNews::Frozen);
-        story.host_says(FreezeNews::Thawed);
+        story.host_says(FreezeResponse::Frozen);
+        story.host_says(FreezeResponse::Thawed);
         story.ready(V);
         assert_eq!(story.was_frozen(), None);
         story.host_says(last);
-        story.pass(FREEZE_ANSWER_MS / 1000);
+        story.pass(FREEZE_RESPONSE_MS / 1000);
         assert_eq!(story.was_frozen(), Some(is_frozen));
     }
 }
@@ -186,10 +186,10 @@ fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
 #[test]
 fn a_cut_that_is_repeated_after_the_thaw_is_not_frozen() {
     let mut story = Story::freezing();
-    story.host_says(FreezeNews::Frozen);
+    story.host_says(FreezeResponse::Frozen);
     story.ready(V);
-    story.answer(&[V], Reply::GivenUp { group: None });
-    story.host_says(FreezeNews::Thawed);
+    story.answer(&[V], Reply::Aborted { group: None });
+    story.host_says(FreezeResponse::Thawed);
     story.ready(V);
     assert_eq!(story.was_frozen(), Some(false));
 }
@@ -234,7 +234,7 @@ fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
     let mut story = only_one_has_closed(Planted::Nothing);
     assert!(holds_back(&story));
     story.answer(&[W], Reply::Closed);
-    assert!(story.tasks.values().all(|task| task.step == Step::GoOn));
+    assert!(story.tasks.values().all(|task| task.step == Step::Resume));
     story.ready(V);
     story.fixture.release(W, true);
     story.pass(1);
@@ -252,14 +252,14 @@ fn a_wish_ends_with_slow_holders_a_waiting_group_or_a_caller_that_is_gone() {
     for _ in HOLD_BACK_MS {
         assert!(story.wish.is_some());
         story.answer(&[V, W], Reply::Prepared);
-        story.answer(&[W], Reply::LetGo);
+        story.answer(&[W], Reply::HoldExpired);
     }
     assert!(story.is_refused(Code::NotAtOneInstant));
 
     let mut story = Story::new(&[V]);
     story.answer(
         &[V],
-        Reply::GivenUp {
+        Reply::Aborted {
             group: Some(GroupIndex(0)),
         },
     );
@@ -267,7 +267,7 @@ fn a_wish_ends_with_slow_holders_a_waiting_group_or_a_caller_that_is_gone() {
 
     let mut story = Story::new(&[V]);
     story.wish = None;
-    story.pass(WISH_KEPT_MS / 1000);
+    story.pass(JOB_REQUEST_TTL_MS / 1000);
     assert!(story.snapshot_jobs.jobs.is_empty());
     assert!(story.fixture.history().last_number > story.tasks[&V].views.last_number);
 }
@@ -277,7 +277,7 @@ fn a_forced_rollback_waits_until_a_repair_worker_has_fenced_the_guest() {
     let mut story = Story::new(&[]);
     let snapshot = story.fixture.take(V, "s");
     for force in [false, true] {
-        story.wish = Some(Wish::RollBack(story.fixture.rollback(snapshot, force)));
+        story.wish = Some(JobRequest::RollBack(story.fixture.rollback(snapshot, force)));
         story.pass(3);
         assert_eq!(
             (story.is_refused(Code::VolumeAttached), story.view.tasks.is_empty()),
@@ -309,7 +309,7 @@ fn telling_and_flattening_wait_for_an_absent_member_unless_somebody_reads() {
     }
     story.pass(1);
     assert!(story.view.tasks.is_empty());
-    story.view.heard_reader(&story.fixture.0, V, story.now);
+    story.view.record_reader(&story.fixture.0, V, story.now);
     story.pass(1);
     story.worker_attaches();
     story.fixture.release(V, true);
@@ -333,7 +333,7 @@ fn a_reader_does_not_wait_behind_repairs() {
     story.fixture.take(V, "s");
     story.pass(1);
     assert!(!story.view.tasks.contains_key(&V));
-    story.view.heard_reader(&story.fixture.0, V, story.now);
+    story.view.record_reader(&story.fixture.0, V, story.now);
     story.pass(1);
     story.worker_attaches();
 }

@@ -11,12 +11,12 @@ use cairn_api::Code;
 use cairn_api::names::METADATA;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::keys::Fingerprint;
-use cairn_trust::{Distrust, Role, Roles};
+use cairn_trust::{Role, Roles, TrustError};
 
+use crate::state::backups::{JobKind, JobSpec, no_job};
 use crate::state::codec::record;
-use crate::state::command::{Command, CreateVolume, DeleteSnapshots, EvictGuests, Selector};
+use crate::state::command::{Command, CreateVolume, DeleteSnapshots, EvictGuests, VolumeRef};
 use crate::state::model::Volume;
-use crate::state::offsite::{JobKind, Order, no_job};
 use crate::state::volumes::not_found;
 use crate::state::{Refusal, State};
 
@@ -47,11 +47,11 @@ enum Scope {
 }
 
 macro_rules! table {
-    ($($rpc:ident: $($scope:ident)* $doing:literal;)*) => {
+    ($($rpc:ident: $($scope:ident)* $operation:literal;)*) => {
         /// An RPC of the control plane, as listed in the permission table.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Rpc {
-            $(#[doc = concat!("To ", $doing, ".")] $rpc,)*
+            $(#[doc = concat!("To ", $operation, ".")] $rpc,)*
         }
 
         impl Rpc {
@@ -61,7 +61,7 @@ macro_rules! table {
             /// Returns this RPC's row of the permission table: one scope per role in the order of [`Role::ALL`], and a
             /// description of the action for error messages. The guest role may call nothing.
             fn line(self) -> ([Scope; 9], &'static str) {
-                match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $doing),)* }
+                match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $operation),)* }
             }
         }
     };
@@ -235,7 +235,7 @@ impl Access {
 
     /// Returns whether the caller may use `rpc` on a volume of `tenant`. `repairs` says whether the metadata service
     /// has assigned that volume to the caller for repair.
-    pub fn reaches(&self, rpc: Rpc, tenant: &str, repairs: bool) -> bool {
+    pub fn permits(&self, rpc: Rpc, tenant: &str, repairs: bool) -> bool {
         self.scopes(rpc).any(|scope| match scope {
             Scope::No => false,
             Scope::All => true,
@@ -244,11 +244,11 @@ impl Access {
         })
     }
 
-    /// Like [`reaches`](Self::reaches), but also lets any tenant list, read or clone the snapshots of a volume that has
+    /// Like [`permits`](Self::permits), but also lets any tenant list, read or clone the snapshots of a volume that has
     /// a public snapshot. The RPC handler must still check access to the specific snapshot.
-    pub fn reaches_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {
+    pub fn permits_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {
         let is_open = matches!(rpc, Rpc::ListSnapshots | Rpc::OpenSnapshot | Rpc::CloneVolume) && volume.has_public();
-        self.reaches(rpc, &volume.tenant, repairs) || (is_open && self.scopes(rpc).any(|scope| scope == Scope::Own))
+        self.permits(rpc, &volume.tenant, repairs) || (is_open && self.scopes(rpc).any(|scope| scope == Scope::Own))
     }
 
     /// Checks that the caller may use `rpc` on the volume named by `selector`.
@@ -259,22 +259,22 @@ impl Access {
         &self,
         state: &State,
         rpc: Rpc,
-        selector: &Selector,
+        selector: &VolumeRef,
         repairs: impl Fn(VolumeId) -> bool,
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
         let restores = |id, volume| self.roles.has(Role::Mover) && state.is_being_restored(id, volume);
         match state.find(selector) {
-            Ok((id, volume)) if self.reaches_volume(rpc, volume, repairs(id) || restores(id, volume)) => Ok(()),
+            Ok((id, volume)) if self.permits_volume(rpc, volume, repairs(id) || restores(id, volume)) => Ok(()),
             Err(doubt) if doubt.code != Code::VolumeNotFound => Err(doubt),
             _ => Err(self.not_found(selector)),
         }
     }
 
     /// Builds the `volume-not-found` error for a volume that does not exist or that the caller may not access.
-    pub(crate) fn not_found(&self, selector: &Selector) -> Refusal {
+    pub(crate) fn not_found(&self, selector: &VolumeRef) -> Refusal {
         match (selector, self.tenants.first()) {
-            (Selector::Name(name), Some(own)) if !name.contains('/') => Refusal::new(
+            (VolumeRef::Name(name), Some(own)) if !name.contains('/') => Refusal::new(
                 Code::VolumeNotFound,
                 format!("there is no volume {selector}: name it with its tenant, as `{own}/{name}`"),
             ),
@@ -285,7 +285,7 @@ impl Access {
     fn check_creation(&self, create: &CreateVolume) -> Result<(), Refusal> {
         self.check(Rpc::CreateVolume)?;
         let own = self.tenants.join(" or ");
-        match self.reaches(Rpc::CreateVolume, &create.tenant, false) {
+        match self.permits(Rpc::CreateVolume, &create.tenant, false) {
             true => Ok(()),
             false => Err(self.denied(&format!("create volumes of other tenants: its own is {own}"))),
         }
@@ -295,7 +295,7 @@ impl Access {
     /// principal created.
     fn check_deletion(&self, state: &State, delete: &DeleteSnapshots) -> Result<(), Refusal> {
         for (id, layer) in &delete.snapshots {
-            self.check_volume(state, Rpc::DeleteSnapshots, &Selector::Id(*id), |_| false)?;
+            self.check_volume(state, Rpc::DeleteSnapshots, &VolumeRef::Id(*id), |_| false)?;
             let snapshot = state.volumes[id].history.snapshots.get(layer);
             if snapshot.is_some_and(|it| it.creator != self.name) && self.check(Rpc::DeleteVolume).is_err() {
                 return Err(self.denied("delete the snapshots of others: use a credential with role provisioner"));
@@ -305,7 +305,7 @@ impl Access {
     }
 
     /// Checks that the caller may queue a backup-store job that needs no snapshot.
-    pub(crate) fn check_order(&self, order: &Order) -> Result<(), Refusal> {
+    pub(crate) fn check_job_request(&self, order: &JobSpec) -> Result<(), Refusal> {
         self.check(order.kind.rpc())?;
         if order.kind == JobKind::Backup || order.volume == METADATA {
             self.check(Rpc::Backup)?;
@@ -325,17 +325,17 @@ impl Access {
     /// role `backup` only its own jobs.
     fn check_cancellation(&self, state: &State, id: u64) -> Result<(), Refusal> {
         self.check(Rpc::CancelJob)?;
-        let job = state.offsite.job(id)?;
-        if !job.order.is_within(self, Rpc::CancelJob) {
+        let job = state.backups.job(id)?;
+        if !job.spec.is_within(self, Rpc::CancelJob) {
             return Err(no_job(id));
         }
         if job.creator != self.name && self.check(Rpc::DeleteBackup).is_err() {
             return Err(self.denied("cancel the jobs of others: use a credential with role provisioner"));
         }
-        self.check(if job.order.volume == METADATA {
+        self.check(if job.spec.volume == METADATA {
             Rpc::Backup
         } else {
-            job.order.kind.rpc()
+            job.spec.kind.rpc()
         })
     }
 
@@ -361,10 +361,10 @@ impl Access {
     }
 }
 
-impl From<Distrust> for Refusal {
-    fn from(why: Distrust) -> Refusal {
+impl From<TrustError> for Refusal {
+    fn from(why: TrustError) -> Refusal {
         let code = match why {
-            Distrust::ForeignCluster { .. } => Code::ForeignCluster,
+            TrustError::ForeignCluster { .. } => Code::ForeignCluster,
             _ => Code::Unauthenticated,
         };
         Refusal::new(code, why.to_string())
@@ -388,10 +388,10 @@ impl State {
         }
         let known = self.principals.get(&name);
         let Some(principal) = known.filter(|known| known.keys().any(|key| key == caller.key)) else {
-            return Err(Distrust::UnknownKey(name, caller.key).into());
+            return Err(TrustError::UnknownKey(name, caller.key).into());
         };
         match principal.expires_ms {
-            Some(end_ms) if time_ms >= end_ms => Err(Distrust::Expired(name, end_ms / 1000).into()),
+            Some(end_ms) if time_ms >= end_ms => Err(TrustError::Expired(name, end_ms / 1000).into()),
             _ => Ok(Access {
                 name,
                 // Role `meta` only means that the credential file contains the cluster key. The principal's own key
@@ -410,7 +410,7 @@ impl State {
     pub fn authorize(&self, caller: &Caller, time_ms: u64, command: &Command) -> Result<(), Refusal> {
         let access = self.access(caller, time_ms)?;
         let on = |rpc, volume, repairs| access.check_volume(self, rpc, volume, |_| repairs);
-        let by_id = |rpc, id| access.check_volume(self, rpc, &Selector::Id(id), |_| false);
+        let by_id = |rpc, id| access.check_volume(self, rpc, &VolumeRef::Id(id), |_| false);
         let as_holder = |rpc, volume, generation| {
             on(rpc, volume, true)?;
             self.check_holder(&access, rpc, volume, generation)
@@ -435,10 +435,10 @@ impl State {
                 if access.roles.has(Role::Mover) && access.check_creation(create).is_err() =>
             {
                 let no_job = || Refusal::new(Code::JobNotFound, "a mover creates only the volumes of open restores");
-                self.offsite.restore_into(&create.name).map(drop).ok_or_else(no_job)
+                self.backups.restore_into(&create.name).map(drop).ok_or_else(no_job)
             }
             Command::CreateVolume(create) => access.check_creation(create),
-            Command::QueueJob(queue) => access.check_order(&queue.order),
+            Command::QueueJob(queue) => access.check_job_request(&queue.spec),
             Command::CancelJob(cancel) => access.check_cancellation(self, cancel.id),
             Command::FinishJob(_) => access.check(Rpc::FinishJob),
             Command::ForgetStore(_) => access.check(Rpc::ForgetStore),
@@ -567,7 +567,7 @@ impl State {
         &self,
         access: &Access,
         rpc: Rpc,
-        volume: &Selector,
+        volume: &VolumeRef,
         generation: Generation,
     ) -> Result<(), Refusal> {
         let (_, volume) = self.find_for_holder(volume, generation)?;

@@ -8,7 +8,7 @@ use cairn_trust::Roles;
 use super::access::Caller;
 use super::command::*;
 use super::model::DeviceState;
-use super::principals::Profile;
+use super::principals::PrincipalProfile;
 use super::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use super::*;
 
@@ -25,14 +25,14 @@ pub(crate) fn principal(name: &str, key: u8, roles: &[Role]) -> CreatePrincipal 
     CreatePrincipal {
         name: name.into(),
         key: Fingerprint([key; 32]),
-        profile: Profile {
+        profile: PrincipalProfile {
             roles: Roles::of(roles),
-            ..Profile::default()
+            ..PrincipalProfile::default()
         },
         lifetime_ms: None,
         replace: false,
         force: false,
-        silent: vec![],
+        unresponsive: vec![],
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn revoke(name: &str, force: bool) -> RevokePrincipal {
     RevokePrincipal {
         name: name.into(),
         force,
-        silent: vec![],
+        unresponsive: vec![],
     }
 }
 
@@ -185,7 +185,7 @@ fn a_node_takes_neither_the_name_nor_the_silent_device_of_another() {
 fn a_node_is_revoked_only_by_force_if_a_volume_would_stop() {
     let state = &mut cluster();
     let while_one_is_dead = RevokePrincipal {
-        silent: vec![device(2)],
+        unresponsive: vec![device(2)],
         ..revoke("n1", false)
     };
     assert_eq!(apply(state, None, while_one_is_dead), Err(Code::NotEnoughDevices));

@@ -3,22 +3,22 @@
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
-use cairn_proto::replication::{GroupConfig, Origin};
+use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{StampedTable, ViewTable};
+use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::{Roles, RootStep};
 
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::history::RequestId;
-use crate::state::samples::{Facts, Sample};
+use crate::state::samples::{Sample, SchemaFacts};
 
 /// A type with a single, explicit binary encoding, used in the Raft log and in snapshots.
-pub(crate) trait Code: Sized {
+pub(crate) trait Codec: Sized {
     /// Appends the encoding of `self` to `out`.
     fn encode(&self, out: &mut Vec<u8>);
     /// Decodes one value from `reader`.
@@ -39,7 +39,7 @@ const _: () = assert!(LIST_MAX >= COMMAND_BYTES_MAX && STRING_MAX >= COMMAND_BYT
 
 macro_rules! numbers {
     ($($type:ty: $put:ident $get:ident;)*) => {
-        $(impl Code for $type {
+        $(impl Codec for $type {
             fn encode(&self, out: &mut Vec<u8>) {
                 out.$put(*self);
             }
@@ -60,18 +60,18 @@ numbers! {
 
 macro_rules! newtypes {
     ($($type:ident)*) => {
-        $(impl Code for $type {
+        $(impl Codec for $type {
             fn encode(&self, out: &mut Vec<u8>) {
                 self.0.encode(out);
             }
 
             fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-                Code::decode(reader).map($type)
+                Codec::decode(reader).map($type)
             }
         })*
 
         $(impl Sample for $type {
-            fn sample(seed: u8, facts: &mut Facts) -> Self {
+            fn sample(seed: u8, facts: &mut SchemaFacts) -> Self {
                 $type(Sample::sample(seed, facts))
             }
         })*
@@ -81,10 +81,10 @@ macro_rules! newtypes {
 newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
 newtypes! { ClusterIncarnation Revision TableRevision RequestId }
 
-/// Implements `Code` for types that already have a wire encoding, by delegating to it.
+/// Implements `Codec` for types that already have a wire encoding, by delegating to it.
 macro_rules! as_on_the_wire {
     ($($type:ident)*) => {
-        $(impl Code for $type {
+        $(impl Codec for $type {
             fn encode(&self, out: &mut Vec<u8>) {
                 $type::encode(self, out);
             }
@@ -96,9 +96,9 @@ macro_rules! as_on_the_wire {
     };
 }
 
-as_on_the_wire! { ViewTable Descriptor GroupConfig Origin StampedTable }
+as_on_the_wire! { ViewTable Descriptor GroupConfig Provenance StampedTable }
 
-impl Code for FoundVolume {
+impl Codec for VolumeReport {
     fn encode(&self, out: &mut Vec<u8>) {
         (self.volume, self.sealed).encode(out);
         self.descriptor.encode(out);
@@ -107,18 +107,18 @@ impl Code for FoundVolume {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let ((volume, sealed), (descriptor, groups)) = Code::decode(reader)?;
-        Ok(FoundVolume {
+        let ((volume, sealed), (descriptor, groups)) = Codec::decode(reader)?;
+        Ok(VolumeReport {
             volume,
             sealed,
             descriptor,
             groups,
-            table: Code::decode(reader)?,
+            table: Codec::decode(reader)?,
         })
     }
 }
 
-impl<A: Code, B: Code> Code for (A, B) {
+impl<A: Codec, B: Codec> Codec for (A, B) {
     fn encode(&self, out: &mut Vec<u8>) {
         self.0.encode(out);
         self.1.encode(out);
@@ -129,7 +129,7 @@ impl<A: Code, B: Code> Code for (A, B) {
     }
 }
 
-impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
+impl<T: Codec + Ord> Codec for std::collections::BTreeSet<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.len() as u32);
         self.iter().for_each(|item| item.encode(out));
@@ -147,7 +147,7 @@ impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
 newtypes! { Level PublicKey RootStep }
 newtypes! { GuestName Family ExportId RingPosition GuestTurn ClaimNumber }
 
-impl Code for bool {
+impl Codec for bool {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(u8::from(*self));
     }
@@ -157,7 +157,7 @@ impl Code for bool {
     }
 }
 
-impl<const N: usize> Code for [u8; N] {
+impl<const N: usize> Codec for [u8; N] {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_bytes(self);
     }
@@ -167,7 +167,7 @@ impl<const N: usize> Code for [u8; N] {
     }
 }
 
-impl Code for Generation {
+impl Codec for Generation {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.get());
     }
@@ -177,7 +177,7 @@ impl Code for Generation {
     }
 }
 
-impl Code for Version {
+impl Codec for Version {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.to_bits());
     }
@@ -187,7 +187,7 @@ impl Code for Version {
     }
 }
 
-impl Code for Layout {
+impl Codec for Layout {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.stripes());
         out.put_u64(self.group_bytes());
@@ -198,33 +198,33 @@ impl Code for Layout {
     }
 }
 
-impl Code for DeviceId {
+impl Codec for DeviceId {
     fn encode(&self, out: &mut Vec<u8>) {
         self.uuid.encode(out);
         self.incarnation.encode(out);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let uuid = Code::decode(reader)?;
-        let incarnation = Code::decode(reader)?;
+        let uuid = Codec::decode(reader)?;
+        let incarnation = Codec::decode(reader)?;
         Ok(DeviceId { uuid, incarnation })
     }
 }
 
-impl Code for GroupId {
+impl Codec for GroupId {
     fn encode(&self, out: &mut Vec<u8>) {
         self.volume.encode(out);
         self.index.encode(out);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let volume = Code::decode(reader)?;
-        let index = Code::decode(reader)?;
+        let volume = Codec::decode(reader)?;
+        let index = Codec::decode(reader)?;
         Ok(GroupId { volume, index })
     }
 }
 
-impl Code for String {
+impl Codec for String {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.len() as u32);
         out.put_bytes(self.as_bytes());
@@ -237,7 +237,7 @@ impl Code for String {
     }
 }
 
-impl<T: Code> Code for Box<T> {
+impl<T: Codec> Codec for Box<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         T::encode(self, out);
     }
@@ -247,7 +247,7 @@ impl<T: Code> Code for Box<T> {
     }
 }
 
-impl<T: Code> Code for Option<T> {
+impl<T: Codec> Codec for Option<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         self.is_some().encode(out);
         if let Some(value) = self {
@@ -264,7 +264,7 @@ impl<T: Code> Code for Option<T> {
     }
 }
 
-impl<T: Code> Code for Vec<T> {
+impl<T: Codec> Codec for Vec<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.len() as u32);
         for item in self {
@@ -284,7 +284,7 @@ impl<T: Code> Code for Vec<T> {
     }
 }
 
-impl<K: Code + Ord, V: Code> Code for std::collections::BTreeMap<K, V> {
+impl<K: Codec + Ord, V: Codec> Codec for std::collections::BTreeMap<K, V> {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.len() as u32);
         for (key, value) in self {
@@ -320,13 +320,13 @@ macro_rules! record {
 
         $crate::state::samples::sample_fields! { $name { $($field)* } }
 
-        impl $crate::state::codec::Code for $name {
+        impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut Vec<u8>) {
-                $($crate::state::codec::Code::encode(&self.$field, out);)*
+                $($crate::state::codec::Codec::encode(&self.$field, out);)*
             }
 
             fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
-                Ok($name { $($field: $crate::state::codec::Code::decode(reader)?,)* })
+                Ok($name { $($field: $crate::state::codec::Codec::decode(reader)?,)* })
             }
         }
     };
@@ -343,12 +343,12 @@ macro_rules! numbered {
         }
 
         impl $crate::state::samples::Sample for $name {
-            fn sample(_: u8, facts: &mut $crate::state::samples::Facts) -> Self {
+            fn sample(_: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {
                 $crate::state::samples::variant(stringify!($name), facts, &[$(($number, $name::$variant),)*])
             }
         }
 
-        impl $crate::state::codec::Code for $name {
+        impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut Vec<u8>) {
                 out.push(*self as u8);
             }
@@ -363,18 +363,18 @@ macro_rules! numbered {
     };
 }
 
-/// Implements `Code` for structs from another crate, with the same encoding as `record!`.
+/// Implements `Codec` for structs from another crate, with the same encoding as `record!`.
 macro_rules! fields {
     ($($name:ident { $($field:ident)* })*) => {
         $($crate::state::samples::sample_fields! { $name { $($field)* } })*
 
-        $(impl $crate::state::codec::Code for $name {
+        $(impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut Vec<u8>) {
-                $($crate::state::codec::Code::encode(&self.$field, out);)*
+                $($crate::state::codec::Codec::encode(&self.$field, out);)*
             }
 
             fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-                Ok($name { $($field: $crate::state::codec::Code::decode(reader)?,)* })
+                Ok($name { $($field: $crate::state::codec::Codec::decode(reader)?,)* })
             }
         })*
     };

@@ -14,7 +14,9 @@ use cairn_proto::level::Level;
 pub use super::history::{AdvanceLockClock, ConfirmSnapshots, EndLocks, LockSnapshot, PublishSnapshot, UndoImport};
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
-use crate::state::codec::{Code, record};
+pub use crate::state::audit_events::{NoteBackup, NoteRead};
+pub use crate::state::backups::{CancelJob, DropSeries, FinishJob, ForgetStore, QueueJob};
+use crate::state::codec::{Codec, record};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::exports::{RegisterExport, RemoveExport};
 pub use crate::state::guests::{ClaimVolume, EvictVolume, SetVolume};
@@ -23,10 +25,9 @@ pub use crate::state::history::{
     FlattenVolume, NumberLayers, RollBack,
 };
 pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
-use crate::state::model::{FailureDomain, Purpose, Spread, VolumeKey};
+use crate::state::model::{FailureDomain, MovePurpose, Spread, VolumeKey};
 pub use crate::state::mutes::{EndMute, MuteProblem};
 pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
-pub use crate::state::offsite::{CancelJob, DropSeries, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
@@ -40,7 +41,6 @@ pub use crate::state::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::root::{EndRootStep, NoteRootStep, RotateRoot};
 pub use crate::state::settings::ChangeSettings;
 pub use crate::state::tenants::{DeleteTenant, NoteTenantUsage, SetTenant};
-pub use crate::state::trail::{NoteBackup, NoteRead};
 pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 pub use crate::state::upgrade::{NoteProgram, NoteReady, RaiseFeatureLevel};
 pub use crate::state::versions::NoteVersion;
@@ -50,29 +50,29 @@ pub const COMMAND_FORMAT: u8 = 1;
 
 /// Selects a volume by id or by name. Encoded as the byte 1 followed by the id, or the byte 2 followed by the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Selector {
+pub enum VolumeRef {
     Id(VolumeId),
     /// The volume's full name, including its tenant.
     Name(String),
 }
 
-impl std::fmt::Display for Selector {
+impl std::fmt::Display for VolumeRef {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Selector::Id(id) => write!(f, "with id {id}"),
-            Selector::Name(name) => write!(f, "`{name}`"),
+            VolumeRef::Id(id) => write!(f, "with id {id}"),
+            VolumeRef::Name(name) => write!(f, "`{name}`"),
         }
     }
 }
 
-impl Code for Selector {
+impl Codec for VolumeRef {
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Selector::Id(id) => {
+            VolumeRef::Id(id) => {
                 out.push(1);
                 id.encode(out);
             }
-            Selector::Name(name) => {
+            VolumeRef::Name(name) => {
                 out.push(2);
                 name.encode(out);
             }
@@ -81,8 +81,8 @@ impl Code for Selector {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            1 => Code::decode(reader).map(Selector::Id),
-            2 => Code::decode(reader).map(Selector::Name),
+            1 => Codec::decode(reader).map(VolumeRef::Id),
+            2 => Codec::decode(reader).map(VolumeRef::Name),
             _ => Err(DecodeError::Invalid("selector")),
         }
     }
@@ -206,7 +206,7 @@ record! {
     /// Command that increases the size of a volume.
     pub struct GrowVolume {
         /// The volume to grow.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// New size in bytes; must not be less than the current size.
         pub size_bytes: u64,
         /// Whether to grow the volume even if that exceeds the overcommit limit.
@@ -220,7 +220,7 @@ record! {
     /// Deletes a volume.
     pub struct DeleteVolume {
         /// The volume to delete.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Whether to delete the volume even if a client has it attached, or a guest may reconnect.
         pub force: bool,
     }
@@ -230,7 +230,7 @@ record! {
     /// Command that attaches a volume: grants a client the exclusive right to write, under the next generation.
     pub struct Attach {
         /// The volume to attach.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// The client that is to become the volume's holder.
         pub client: ClientId,
         /// The client's self-reported address, for display.
@@ -259,7 +259,7 @@ record! {
     /// Command that releases an attachment, giving up the right to write to the volume.
     pub struct Detach {
         /// The volume to detach.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the attachment being released.
         pub generation: Generation,
         /// Whether every in-sync replica of every group has all writes.
@@ -267,7 +267,7 @@ record! {
         /// Revision of the volume descriptor that all in-sync members have stored.
         pub revision: Revision,
         /// Revision of the snapshot table that all in-sync replicas have fully applied, if any. See
-        /// [`History::told`](super::history::History::told).
+        /// [`History::table_applied`](super::history::History::table_applied).
         pub told: Option<TableRevision>,
         /// Write number at which a snapshot would be cut now. If `None`, the attachment must be assumed to have
         /// written.
@@ -279,7 +279,7 @@ record! {
     /// Command that stores the encryption key generated by the first holder of an encrypted volume.
     pub struct SetVolumeKey {
         /// The encrypted volume.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
         /// The new key, wrapped with the key-encryption key (KEK) named in the volume's record.
@@ -291,7 +291,7 @@ record! {
     /// Command that replaces a volume's wrapped key with another wrapping of the same key, by compare-and-set.
     pub struct RekeyVolume {
         /// The volume to rekey.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// The wrapped key that the caller read; must match the stored one.
         pub old: VolumeKey,
         /// The unchanged volume key in its new wrapping.
@@ -319,7 +319,7 @@ record! {
     /// Command that changes the configurations of a volume's groups, each by compare-and-set on (generation, epoch).
     pub struct ConfigureGroups {
         /// The volume that the groups belong to.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
         /// The requested changes, at most one per group.
@@ -415,7 +415,7 @@ record! {
         /// The device that the replica moves to.
         pub to: DeviceId,
         /// Category of the reason for the move, which determines its priority.
-        pub purpose: Purpose,
+        pub purpose: MovePurpose,
         /// Human-readable reason for the move.
         pub cause: String,
     }
@@ -436,7 +436,7 @@ record! {
     /// Command that logs an event saying that the caller reads a volume by probe: without taking it from its holder.
     pub struct NoteProbe {
         /// The volume being read.
-        pub volume: Selector,
+        pub volume: VolumeRef,
     }
 }
 
@@ -461,7 +461,7 @@ macro_rules! commands {
             }
 
             /// Returns one sample value of each command.
-            pub(super) fn samples(facts: &mut super::samples::Facts) -> Vec<Command> {
+            pub(super) fn samples(facts: &mut super::samples::SchemaFacts) -> Vec<Command> {
                 vec![$(Command::$name(super::samples::Sample::sample(1, facts)),)*]
             }
 
@@ -471,7 +471,7 @@ macro_rules! commands {
 
             fn decode_body(tag: u16, reader: &mut Reader<'_>) -> Result<Command, CommandError> {
                 match tag {
-                    $($tag => Ok(Command::$name(Code::decode(reader)?)),)*
+                    $($tag => Ok(Command::$name(Codec::decode(reader)?)),)*
                     tag => Err(CommandError::Unknown { format: COMMAND_FORMAT, tag }),
                 }
             }
@@ -739,7 +739,7 @@ impl Logged {
             return Err(CommandError::Unknown { format, tag });
         }
         let time_ms = reader.u64()?;
-        let by = Code::decode(&mut reader)?;
+        let by = Codec::decode(&mut reader)?;
         let command = Command::decode_body(tag, &mut reader)?;
         reader.finish()?;
         Ok(Logged { time_ms, by, command })

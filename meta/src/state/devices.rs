@@ -10,9 +10,9 @@ use crate::limits::{
 use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Node, State};
-use crate::state::nodes::DeviceLife;
+use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
-use crate::state::upgrade::Who;
+use crate::state::upgrade::ProcessRef;
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 
 impl State {
@@ -24,11 +24,11 @@ impl State {
             Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
                 let name = &node.name;
                 let owner = &node.principal;
-                let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
-                return Err(Refusal::new(Code::Denied, words));
+                let text = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
+                return Err(Refusal::new(Code::Denied, text));
             }
             Some((id, _)) => *id,
-            None if self.has_only_removed(command) => return Ok(self.turn_away(command)),
+            None if self.has_only_removed(command) => return Ok(self.refuse_removed_node(command)),
             None if self.nodes.len() >= NODES_MAX => {
                 return Err(Refusal::new(
                     Code::TooMany,
@@ -36,7 +36,7 @@ impl State {
                 ));
             }
             None => {
-                check_share(
+                check_principal_limit(
                     by,
                     self.lookup().nodes_by_principal.of(by),
                     NODES_PER_PRINCIPAL_MAX,
@@ -49,7 +49,7 @@ impl State {
         if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
             self.end_maintenance(time_ms, id, "it was stopped, and is back");
             let old = self.nodes[&id].version.clone();
-            self.note_version(time_ms, Who::Node(id, &command.name), &old, &command.version);
+            self.note_version(time_ms, ProcessRef::Node(id, &command.name), &old, &command.version);
         }
         let node = Node {
             labels: self.nodes.get(&id).map(|node| node.labels.clone()).unwrap_or_default(),
@@ -66,7 +66,7 @@ impl State {
             let message = format!("storage node `{}` was registered for the first time", command.name);
             let mut event = Event::new(time_ms, EventKind::NodeAdded, message);
             event.node = Some(id);
-            self.note(event);
+            self.log_event(event);
         }
         let devices = command
             .devices
@@ -75,12 +75,12 @@ impl State {
                 Ok(forgot) => DeviceOutcome {
                     id: device.id,
                     refusal: None,
-                    forgot,
+                    lost_writes: forgot,
                 },
                 Err(refusal) => DeviceOutcome {
                     id: device.id,
                     refusal: Some(refusal),
-                    forgot: false,
+                    lost_writes: false,
                 },
             });
         Ok(Outcome::Registered {
@@ -109,9 +109,9 @@ impl State {
             ));
         }
         if is_new {
-            self.follow_changes();
+            self.update_lookup();
             let by = &self.nodes[&node].principal;
-            check_share(
+            check_principal_limit(
                 by,
                 self.lookup().devices_by_principal.of(by),
                 DEVICES_PER_PRINCIPAL_MAX,
@@ -128,14 +128,14 @@ impl State {
             return Ok(true);
         }
         let forgot_now = device.confirms_forgot && known_before.is_some();
-        let forgot = forgot_now || known.is_some_and(|known| known.forgot);
+        let forgot = forgot_now || known.is_some_and(|known| known.lost_writes);
         let commit_seq = known.map_or(device.commit_seq, |known| known.commit_seq.max(device.commit_seq));
         let trouble = match known {
             Some(known) if forgot_now => format!(
                 "it came back without commit {}, which was durable: it has lost data",
                 known.commit_seq
             ),
-            Some(known) if known.forgot => known.trouble.clone(),
+            Some(known) if known.lost_writes => known.problem.clone(),
             _ => String::new(),
         };
         let record = Device {
@@ -146,28 +146,29 @@ impl State {
             used_bytes: device.used_bytes,
             state: DeviceState::Active,
             commit_seq,
-            forgot,
-            trouble,
-            silent: known.is_some_and(|known| known.silent),
-            life: known.map_or_else(|| self.life_after_format(id), |known| known.life.clone()),
+            lost_writes: forgot,
+            problem: trouble,
+            unresponsive: known.is_some_and(|known| known.unresponsive),
+            attributes: known.map_or_else(|| self.attributes_after_format(id), |known| known.attributes.clone()),
             run,
         };
         let former_node = known.map(|known| known.node);
         let was_failed = known.is_some_and(|known| known.state == DeviceState::Failed);
         // The disk was reformatted, so its earlier incarnations will never return to their groups.
         let mut superseded = Vec::new();
-        self.devices.change_range(formats(id.uuid), |former_id, former| {
-            if *former_id != id && former.is_in_use() {
-                superseded.push(*former_id);
-                former.retire(DeviceState::Replaced, time_ms);
-            }
-            former.principal.clone_from(&record.principal);
-        });
-        let words = record.trouble.clone();
+        self.devices
+            .change_range(incarnation_range(id.uuid), |former_id, former| {
+                if *former_id != id && former.is_in_use() {
+                    superseded.push(*former_id);
+                    former.retire(DeviceState::Replaced, time_ms);
+                }
+                former.principal.clone_from(&record.principal);
+            });
+        let text = record.problem.clone();
         self.devices.insert(id, record);
         let note = |state: &mut State, kind, what: &str, cause: &str| {
-            let message = format!("{} {what}", state.device_message(&id));
-            state.note_device(Event::new(time_ms, kind, message).because(cause), id);
+            let message = format!("{} {what}", state.describe_device(&id));
+            state.log_device_event(Event::new(time_ms, kind, message).with_cause(cause), id);
         };
         match former_node {
             None if superseded.is_empty() => {
@@ -187,7 +188,7 @@ impl State {
                 self,
                 EventKind::DeviceLostWrites,
                 "has lost what it had acknowledged",
-                &words,
+                &text,
             );
         }
         if was_failed {
@@ -201,17 +202,17 @@ impl State {
         Ok(forgot_now)
     }
 
-    /// Returns the initial `DeviceLife` of a newly formatted disk. It inherits the medium and weight that an operator
+    /// Returns the initial `DeviceAttributes` of a newly formatted disk. It inherits the medium and weight that an operator
     /// set for the previous format.
-    fn life_after_format(&self, id: DeviceId) -> DeviceLife {
+    fn attributes_after_format(&self, id: DeviceId) -> DeviceAttributes {
         let former = self
             .devices_with(id.uuid)
             .map(|(_, device)| device)
             .find(|device| device.is_in_use());
-        DeviceLife {
-            medium: former.and_then(|it| it.life.medium),
-            weight: former.and_then(|it| it.life.weight),
-            ..DeviceLife::default()
+        DeviceAttributes {
+            medium: former.and_then(|it| it.attributes.medium),
+            weight: former.and_then(|it| it.attributes.weight),
+            ..DeviceAttributes::default()
         }
     }
 
@@ -237,16 +238,16 @@ impl State {
         let by = &self.nodes[&node].principal;
         // A metadata recovery trusts the nodes, because the disk may have moved since the backup.
         let is_claimed = |(id, known): &(&DeviceId, &Device)| {
-            known.node != NO_NODE && !(self.is_recovering() && self.wants_found(id))
+            known.node != NO_NODE && !(self.is_recovering() && self.awaits_replica_report(id))
         };
         let claimed = || self.devices_with(id.uuid).filter(is_claimed);
         if let Some((_, known)) = claimed().find(|(_, known)| known.principal != *by) {
-            let words = format!(
+            let text = format!(
                 "device {id} belongs to `{}`: if the disk was moved, run `cairn access assign-device {} {by}`, and \
                  start this node again",
                 known.principal, id.uuid
             );
-            return Err(Refusal::new(Code::Denied, words));
+            return Err(Refusal::new(Code::Denied, text));
         }
         let elsewhere = claimed().find(|(_, known)| {
             let in_use = matches!(known.state, DeviceState::Active | DeviceState::Failed);
@@ -279,15 +280,15 @@ impl State {
             let is_shut_out = self
                 .devices
                 .get(&report.id)
-                .is_some_and(|device| self.is_shut_out(device));
+                .is_some_and(|device| self.is_device_revoked(device));
             let Some(device) = self.devices.get_mut(&report.id).filter(|_| !is_shut_out) else {
                 continue;
             };
             device.capacity_bytes = report.capacity_bytes;
             device.used_bytes = report.used_bytes;
             device.commit_seq = device.commit_seq.max(report.commit_seq);
-            if !device.forgot {
-                device.trouble = report.trouble.chars().take(TEXT_BYTES_MAX / 4).collect();
+            if !device.lost_writes {
+                device.problem = report.trouble.chars().take(TEXT_BYTES_MAX / 4).collect();
             }
             let (before, after) = match (device.state, report.failed) {
                 (before @ (DeviceState::Active | DeviceState::Failed), true) => (before, DeviceState::Failed),
@@ -296,13 +297,13 @@ impl State {
             };
             device.state = after;
             if before != after {
-                let cause = device.trouble.clone();
-                let words = self.device_message(&report.id);
+                let cause = device.problem.clone();
+                let text = self.describe_device(&report.id);
                 let (kind, message) = match after {
-                    DeviceState::Failed => (EventKind::DeviceFailed, format!("{words} can't acknowledge writes")),
-                    _ => (EventKind::DeviceRecovered, format!("{words} can be written again")),
+                    DeviceState::Failed => (EventKind::DeviceFailed, format!("{text} can't acknowledge writes")),
+                    _ => (EventKind::DeviceRecovered, format!("{text} can be written again")),
                 };
-                self.note_device(Event::new(time_ms, kind, message).because(cause), report.id);
+                self.log_device_event(Event::new(time_ms, kind, message).with_cause(cause), report.id);
             }
         }
         self.sample_usage(time_ms);
@@ -310,12 +311,12 @@ impl State {
     }
 
     pub(crate) fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
-        self.devices.range(formats(uuid))
+        self.devices.range(incarnation_range(uuid))
     }
 }
 
 /// Returns the range of `DeviceId`s that covers all incarnations (formats) of the disk `uuid`.
-pub(super) fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
+pub(super) fn incarnation_range(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
     let id = |incarnation| DeviceId {
         uuid,
         incarnation: Incarnation(incarnation),
@@ -325,12 +326,12 @@ pub(super) fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
 
 /// Fails with `too-many` if the principal `by` already owns `max` nodes or devices. `what` names the kind in the error
 /// message.
-fn check_share(by: &str, owned: impl Iterator, max: usize, what: &str) -> Result<(), Refusal> {
+fn check_principal_limit(by: &str, owned: impl Iterator, max: usize, what: &str) -> Result<(), Refusal> {
     if by.is_empty() || owned.count() < max {
         return Ok(());
     }
-    let words = format!("`{by}` has {max} {what}, which is the limit: give each host a credential of its own");
-    Err(Refusal::new(Code::TooMany, words))
+    let text = format!("`{by}` has {max} {what}, which is the limit: give each host a credential of its own");
+    Err(Refusal::new(Code::TooMany, text))
 }
 
 fn check_node(command: &RegisterNode) -> Result<(), Refusal> {

@@ -8,14 +8,15 @@ use cairn_proto::ids::*;
 use crate::state::command::{DrainDevice, DrainNode};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Drain, Group, State};
-use crate::state::placement::Spares;
+use crate::state::placement::SpareSelector;
 use crate::state::{Outcome, Refusal};
 
 impl State {
     /// Returns whether the device or its node is being drained.
     pub fn is_draining(&self, device: &DeviceId) -> bool {
         self.devices.get(device).is_some_and(|device| {
-            device.life.draining.is_some() || self.nodes.get(&device.node).is_some_and(|node| node.draining.is_some())
+            device.attributes.draining.is_some()
+                || self.nodes.get(&device.node).is_some_and(|node| node.draining.is_some())
         })
     }
 
@@ -58,9 +59,9 @@ impl State {
                 format!("storage node `{name}` may hold replicas again"),
             ),
         };
-        let mut event = Event::new(time_ms, kind, message).because("an operator wants it");
+        let mut event = Event::new(time_ms, kind, message).with_cause("an operator wants it");
         event.node = Some(id);
-        self.note(event);
+        self.log_event(event);
         Ok(Outcome::Done)
     }
 
@@ -75,18 +76,22 @@ impl State {
         let id = command.device;
         let device = self.device(&id)?;
         // A replaced device needs no drain: its replicas are rebuilt elsewhere anyway.
-        if command.drain == device.life.draining.is_some() || !device.is_in_use() {
+        if command.drain == device.attributes.draining.is_some() || !device.is_in_use() {
             return Ok(Outcome::Done);
         }
-        let words = self.device_message(&id);
+        let device_label = self.describe_device(&id);
         if command.drain {
-            self.check_drain(id, &command.silent)?;
+            self.check_drain(id, &command.unresponsive)?;
         }
         let draining = command.drain.then(|| Drain {
             since_ms: time_ms,
             copies: self.replicas_on_device(id).count() as u64,
         });
-        self.devices.get_mut(&id).expect("it was just there").life.draining = draining;
+        self.devices
+            .get_mut(&id)
+            .expect("it was just there")
+            .attributes
+            .draining = draining;
         let (kind, what) = match command.drain {
             true => (
                 EventKind::DeviceDraining,
@@ -94,13 +99,13 @@ impl State {
             ),
             false => (EventKind::DeviceUndrained, "may hold replicas again"),
         };
-        self.note_device(Event::new(time_ms, kind, format!("{words} {what}")), id);
+        self.log_device_event(Event::new(time_ms, kind, format!("{device_label} {what}")), id);
         Ok(Outcome::Done)
     }
 
     /// Checks that other devices, excluding the unresponsive ones in `silent`, can take all replicas of device `id`.
-    pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
-        self.check_room_elsewhere(self.replicas_on_device(id), &self.device_message(&id), silent)
+    pub(crate) fn check_drain(&self, id: DeviceId, unresponsive: &[DeviceId]) -> Result<(), Refusal> {
+        self.check_room_elsewhere(self.replicas_on_device(id), &self.describe_device(&id), unresponsive)
     }
 
     /// Checks that other devices have enough free space for the replicas in `copies`. These must all be on one device,
@@ -109,9 +114,9 @@ impl State {
         &self,
         copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,
         what: &str,
-        silent: &[DeviceId],
+        unresponsive: &[DeviceId],
     ) -> Result<(), Refusal> {
-        let mut spares = Spares::new(self, |device| silent.contains(device), |_| None);
+        let mut spares = SpareSelector::new(self, |device| unresponsive.contains(device), |_| None);
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
         let mut all = 0;
         let mut stuck = 0;
@@ -128,7 +133,7 @@ impl State {
                 false => &mut unbounded,
             };
             let vacancy = spares.vacancy(*group_id, device).within(rest);
-            if spares.choose_anew(&vacancy, |_| true).is_none() {
+            if spares.choose_uncached(&vacancy, |_| true).is_none() {
                 stuck += 1;
                 first.get_or_insert_with(|| (group_id.index, volume, spares.obstacles(&vacancy, |_| true).0));
             }

@@ -195,7 +195,7 @@ numbered! {
 
 /// Older events give way only to those of the same ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Ring {
+enum EventRing {
     Credentials,
     Deletions,
     /// Who could read which data.
@@ -204,16 +204,18 @@ enum Ring {
 }
 
 impl EventKind {
-    fn ring(self) -> Ring {
+    fn ring(self) -> EventRing {
         use EventKind::*;
         match self {
-            PrincipalCreated | PrincipalRotated | RotationFinished | PrincipalRevoked => Ring::Credentials,
-            DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => Ring::Credentials,
-            RootRotated | PrincipalConfirmed => Ring::Credentials,
-            VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => Ring::Deletions,
-            DeviceRemoved | NodeRemoved | StoreForgotten => Ring::Deletions,
-            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp | JobQueued => Ring::Access,
-            _ => Ring::Other,
+            PrincipalCreated | PrincipalRotated | RotationFinished | PrincipalRevoked => EventRing::Credentials,
+            DeviceAssigned | MemberAdded | MemberRemoved | RecoveryBegan | RecoveryFinished => EventRing::Credentials,
+            RootRotated | PrincipalConfirmed => EventRing::Credentials,
+            VolumeTrashed | VolumeDeleted | SnapshotDeleted | RolledBack | FoundDiscarded => EventRing::Deletions,
+            DeviceRemoved | NodeRemoved | StoreForgotten => EventRing::Deletions,
+            Attached | TakenOver | Probed | VolumeCloned | SnapshotRead | MetadataBackedUp | JobQueued => {
+                EventRing::Access
+            }
+            _ => EventRing::Other,
         }
     }
 
@@ -375,7 +377,7 @@ impl Event {
     }
 
     /// It has this cause.
-    pub(super) fn because(mut self, cause: impl Into<String>) -> Event {
+    pub(super) fn with_cause(mut self, cause: impl Into<String>) -> Event {
         self.cause = cause.into();
         self
     }
@@ -383,7 +385,7 @@ impl Event {
 
 /// A text that is not longer than what people say may be.
 fn bounded(mut text: String) -> String {
-    text.truncate(cairn_api::FreeText(&text).cut(TEXT_BYTES_MAX * 2).0.len());
+    text.truncate(cairn_api::FreeText(&text).truncate(TEXT_BYTES_MAX * 2).0.len());
     text
 }
 
@@ -392,17 +394,17 @@ impl State {
         let event = |message: String| Event::new(command.time_ms, EventKind::GuestWaits, message);
         for (id, message) in &command.volumes {
             if let Some(volume) = self.volumes.get(id) {
-                self.note(event(message.clone()).of_volume(*id, &volume.name));
+                self.log_event(event(message.clone()).of_volume(*id, &volume.name));
             }
         }
         if command.more > 0 {
-            self.note(event(format!("guests of {} more volumes wait", command.more)));
+            self.log_event(event(format!("guests of {} more volumes wait", command.more)));
         }
         Ok(Outcome::Done)
     }
 
     /// Writes an event down. Older ones go when there are too many.
-    pub(super) fn note(&mut self, mut event: Event) {
+    pub(super) fn log_event(&mut self, mut event: Event) {
         event.message = bounded(event.message);
         event.cause = bounded(event.cause);
         if let Some(volume) = event.volume.and_then(|id| self.volumes.get(&id)) {
@@ -411,14 +413,14 @@ impl State {
         self.last_event += 1;
         self.events.insert(self.last_event, event);
         if self.events.len() > EVENTS_STORED_MAX {
-            self.cut_rings();
+            self.trim_rings();
         }
     }
 
     /// Cuts each ring to its size. Those who have most events in it lose their oldest.
-    fn cut_rings(&mut self) {
+    fn trim_rings(&mut self) {
         let mut counts = BTreeMap::new();
-        let mut rings = BTreeMap::<Ring, Vec<_>>::new();
+        let mut rings = BTreeMap::<EventRing, Vec<_>>::new();
         for (id, event) in self.events.range(..self.first_recent_event()).rev() {
             // What the leader does for a tenant, as by a schedule, counts for that tenant.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
@@ -442,21 +444,21 @@ impl State {
         self.last_event.saturating_sub(EVENTS_KEPT as u64) + 1
     }
 
-    /// Writes down an event about a device, which [`Self::device_message`] names.
-    pub(super) fn note_device(&mut self, mut event: Event, device: DeviceId) {
+    /// Writes down an event about a device, which [`Self::describe_device`] names.
+    pub(super) fn log_device_event(&mut self, mut event: Event, device: DeviceId) {
         event.device = Some(device);
         event.node = self.devices.get(&device).map(|device| device.node);
-        self.note(event);
+        self.log_event(event);
     }
 
     /// Writes down an event about a node.
-    pub(super) fn note_node(&mut self, mut event: Event, node: NodeId) {
+    pub(super) fn log_node_event(&mut self, mut event: Event, node: NodeId) {
         event.node = Some(node);
-        self.note(event);
+        self.log_event(event);
     }
 
     /// A device as people know it.
-    pub(crate) fn device_message(&self, id: &DeviceId) -> String {
+    pub(crate) fn describe_device(&self, id: &DeviceId) -> String {
         let node = self.devices.get(id).and_then(|device| self.nodes.get(&device.node));
         let uuid = id.uuid.to_string();
         let short: String = uuid.chars().take(8).collect();
@@ -484,7 +486,7 @@ impl State {
 }
 
 /// Group numbers as people write them: `0-3, 7`.
-pub(super) fn group_message(indexes: &[GroupIndex]) -> String {
+pub(super) fn format_groups(indexes: &[GroupIndex]) -> String {
     let mut runs: Vec<(u8, u8)> = Vec::new();
     for index in indexes {
         match runs.last_mut() {
@@ -496,9 +498,9 @@ pub(super) fn group_message(indexes: &[GroupIndex]) -> String {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     };
-    let words: Vec<String> = runs.iter().map(word).collect();
+    let parts: Vec<String> = runs.iter().map(word).collect();
     let noun = if indexes.len() == 1 { "group" } else { "groups" };
-    format!("{noun} {}", words.join(", "))
+    format!("{noun} {}", parts.join(", "))
 }
 
 #[cfg(test)]
@@ -507,10 +509,10 @@ mod tests {
 
     #[test]
     fn groups_are_named_in_runs() {
-        let words =
-            |numbers: &[u8]| group_message(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
-        assert_eq!(words(&[4]), "group 4");
-        assert_eq!(words(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
+        let parts =
+            |numbers: &[u8]| format_groups(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
+        assert_eq!(parts(&[4]), "group 4");
+        assert_eq!(parts(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
     }
 
     #[test]
@@ -525,7 +527,7 @@ mod tests {
             };
             let mut event = Event::new(id, kind, "ä".repeat(TEXT_BYTES_MAX * 3));
             event.tenant = if (2..=101).contains(&id) { "quiet" } else { "loud" }.to_string();
-            state.note(event);
+            state.log_event(event);
         }
         let ids: Vec<u64> = state.events().map(|(id, _)| id).collect();
         let loud = (EVENTS_KEPT + RING_EVENTS_KEPT - 100) as u64;

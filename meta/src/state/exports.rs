@@ -68,8 +68,8 @@ impl Export {
 impl State {
     pub(crate) fn export(&self, name: &str) -> Result<&Export, Refusal> {
         self.exports.get(name).ok_or_else(|| {
-            let words = format!("there is no export `{name}`: `cairn export list` shows those that exist");
-            Refusal::new(Code::ExportNotFound, words)
+            let message = format!("there is no export `{name}`: `cairn export list` shows those that exist");
+            Refusal::new(Code::ExportNotFound, message)
         })
     }
 
@@ -103,11 +103,11 @@ impl State {
         if own < EXPORTS_PER_PRINCIPAL_MAX && self.exports.len() < EXPORTS_MAX {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "a credential may run {EXPORTS_PER_PRINCIPAL_MAX} exports, and a cluster {EXPORTS_MAX}: give each host its \
              own credential, or use `cairn export remove`"
         );
-        Err(Refusal::new(Code::TooMany, words))
+        Err(Refusal::new(Code::TooMany, message))
     }
 
     pub(super) fn register_export(&mut self, time_ms: u64, command: &RegisterExport) -> Result<Outcome, Refusal> {
@@ -134,7 +134,7 @@ impl State {
         // Log an event only for a new export or version, so that a restart loop does not push other events out.
         if old.is_none_or(|old| old.version != export.version) {
             let message = format!("export `{name}` has registered with version {}", export.version);
-            self.note(Event::new(time_ms, EventKind::ExportRegistered, message));
+            self.log_event(Event::new(time_ms, EventKind::ExportRegistered, message));
         }
         Ok(Outcome::Done)
     }
@@ -146,7 +146,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         self.export(name)?;
         self.exports.remove(name);
-        self.note(Event::new(
+        self.log_event(Event::new(
             time_ms,
             EventKind::ExportRemoved,
             format!("export `{name}` was removed"),
@@ -174,7 +174,7 @@ mod tests {
             evict: evict.map(String::from),
         };
         state.register_export(0, &command).map_err(|refusal| refusal.code)?;
-        state.follow_changes();
+        state.update_lookup();
         Ok(state.name_of_export(&command.export).unwrap().clone())
     }
 

@@ -9,7 +9,7 @@ use cairn_proto::limits::MEMBERS_MAX;
 
 use crate::limits::{CHANGES_MAX, STALE_MAX};
 use crate::state::command::{ConfigureGroups, GroupChange};
-use crate::state::events::{Event, EventKind, group_message};
+use crate::state::events::{Event, EventKind, format_groups};
 use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -48,7 +48,7 @@ impl State {
             );
         }
         let volume = volume.clone();
-        let mut moves = Moves::default();
+        let mut moves = MemberChanges::default();
         let outcomes = command.changes.iter().map(|change| {
             let refusal = self.configure_group(id, &volume, change, &mut moves).err();
             let group = self.groups[&GroupId {
@@ -59,7 +59,7 @@ impl State {
             (change.index, group, refusal)
         });
         let outcomes = outcomes.collect();
-        self.note_moves(time_ms, id, &volume.name, moves);
+        self.log_member_changes(time_ms, id, &volume.name, moves);
         Ok(Outcome::Configured(outcomes))
     }
 
@@ -76,29 +76,29 @@ impl State {
                 && let Some(device) = change
                     .joining
                     .iter()
-                    .find(|device| now.named().all(|named| named != *device))
+                    .find(|device| now.listed_devices().all(|named| named != *device))
             {
-                let words = format!("group {id}: nobody has chosen {device}: let one of the stale members join");
-                return Err(Refusal::new(Code::Denied, words));
+                let text = format!("group {id}: nobody has chosen {device}: let one of the stale members join");
+                return Err(Refusal::new(Code::Denied, text));
             }
         }
         Ok(())
     }
 
     /// Logs one event per device, kind of membership change and cause, regardless of how many groups are affected.
-    fn note_moves(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: Moves) {
+    fn log_member_changes(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: MemberChanges) {
         for ((kind, device, cause), indexes) in moves {
-            let words = self.device_message(&device);
-            let groups = group_message(&indexes);
+            let text = self.describe_device(&device);
+            let groups = format_groups(&indexes);
             let message = match kind {
-                EventKind::Ejected => format!("{words} does not count any more in {groups} of volume `{name}`"),
-                EventKind::Joining => format!("{words} is being filled for {groups} of volume `{name}`"),
-                EventKind::Admitted => format!("{words} has a full replica of {groups} of volume `{name}`"),
-                _ => format!("{words} is not being filled any more for {groups} of volume `{name}`"),
+                EventKind::Ejected => format!("{text} does not count any more in {groups} of volume `{name}`"),
+                EventKind::Joining => format!("{text} is being filled for {groups} of volume `{name}`"),
+                EventKind::Admitted => format!("{text} has a full replica of {groups} of volume `{name}`"),
+                _ => format!("{text} is not being filled any more for {groups} of volume `{name}`"),
             };
-            let mut event = Event::new(time_ms, kind, message).of_volume(id, name).because(cause);
+            let mut event = Event::new(time_ms, kind, message).of_volume(id, name).with_cause(cause);
             event.group = (indexes.len() == 1).then(|| indexes[0]);
-            self.note_device(event, device);
+            self.log_device_event(event, device);
         }
     }
 
@@ -107,7 +107,7 @@ impl State {
         id: VolumeId,
         volume: &Volume,
         change: &GroupChange,
-        moves: &mut Moves,
+        moves: &mut MemberChanges,
     ) -> Result<(), Refusal> {
         let id = GroupId {
             volume: id,
@@ -137,8 +137,8 @@ impl State {
             ));
         }
         self.check_sets(id, volume, now, &in_sync, &joining)?;
-        let group = succeed(now, volume, in_sync, joining);
-        for (kind, device) in moved(now, &group) {
+        let group = next_config(now, volume, in_sync, joining);
+        for (kind, device) in member_changes(now, &group) {
             let cause = change.cause.clone();
             moves.entry((kind, device, cause)).or_default().push(change.index);
         }
@@ -207,11 +207,11 @@ impl State {
 }
 
 /// Membership changes to log: maps (kind of change, device, cause) to the affected groups.
-type Moves = BTreeMap<(EventKind, DeviceId, String), Vec<GroupIndex>>;
+type MemberChanges = BTreeMap<(EventKind, DeviceId, String), Vec<GroupIndex>>;
 
 /// Lists the membership changes (ejected, joining, admitted, join ended) of each device between the configurations
 /// `now` and `next`.
-fn moved(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
+fn member_changes(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
     let mut moved = Vec::new();
     for device in &now.in_sync {
         if !next.in_sync.contains(device) {
@@ -238,7 +238,7 @@ fn moved(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
 
 /// Builds the successor of configuration `now` from the new `in_sync` and `joining` sets. Derives the epoch, stale
 /// list, rescue set and move.
-fn succeed(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
+fn next_config(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
     let quorum = usize::from(volume.write_quorum);
     let is_member = |device: &DeviceId| in_sync.contains(device) || joining.contains(device);
     // Rule 20: remember the last in-sync set that had a write quorum until the group has a quorum again.

@@ -3,20 +3,20 @@
 //! Invariant: a volume has exactly the groups that its layout requires for the largest size that it has ever had.
 
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
-use cairn_proto::replication::Origin;
+use cairn_proto::replication::Provenance;
 use cairn_proto::units::ByteSize;
 
 use crate::limits::GROUPS_PER_DEVICE;
 use crate::state::Refusal;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Group, State, Volume};
-use crate::state::placement::{Placed, Placer};
-use crate::state::tenants::Tally;
+use crate::state::placement::{GroupPlacement, Placer};
+use crate::state::tenants::QuotaUsage;
 
 /// A validated plan for growing a volume: the new size, and the devices chosen for the additional groups.
 pub(super) struct Growth {
     size_bytes: u64,
-    placed: Vec<Placed>,
+    placed: Vec<GroupPlacement>,
 }
 
 impl Volume {
@@ -33,7 +33,7 @@ impl Volume {
 
 /// Returns the target group size for a new volume: a small fraction of a small device. Uses the lower quartile of
 /// `capacities`, so that one tiny device does not multiply the groups of all volumes.
-pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
+pub(super) fn target_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
     let mut sizes = Vec::from_iter(capacities);
     sizes.sort_unstable();
     sizes.get(sizes.len() / 4).map_or(0, |bytes| bytes / GROUPS_PER_DEVICE)
@@ -41,11 +41,11 @@ pub(super) fn wanted_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
 
 impl State {
     /// Appends one new group to `volume` for each entry of `placed`.
-    pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
+    pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<GroupPlacement>) {
         let first = self.groups_of(volume).count() as u8;
         let epoch = self.first_epoch(volume);
         let origin = self.first_origin(volume);
-        for (Placed { in_sync, stale }, index) in placed.into_iter().zip((first..).map(GroupIndex)) {
+        for (GroupPlacement { in_sync, stale }, index) in placed.into_iter().zip((first..).map(GroupIndex)) {
             let group = Group {
                 epoch,
                 origin,
@@ -69,12 +69,12 @@ impl State {
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// Returns the `Origin` for a new group, inheriting an accepted data loss from the volume's other groups. After
+    /// Returns the `Provenance` for a new group, inheriting an accepted data loss from the volume's other groups. After
     /// such a loss, a late device may still have data of a lost group with the same index. It keeps that replica only
     /// while the group's origin records the loss (rule M5).
-    pub(super) fn first_origin(&self, volume: VolumeId) -> Origin {
+    pub(super) fn first_origin(&self, volume: VolumeId) -> Provenance {
         let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
-        Origin {
+        Provenance {
             incarnation: self.incarnation,
             ..origins.find(|origin| origin.loss_accepted).unwrap_or_default()
         }
@@ -86,7 +86,7 @@ impl State {
         id: VolumeId,
         size_bytes: u64,
         force: bool,
-        silent: &[DeviceId],
+        unresponsive: &[DeviceId],
     ) -> Result<Growth, Refusal> {
         super::volumes::check_size(size_bytes)?;
         let volume = &self.volumes[&id];
@@ -94,9 +94,9 @@ impl State {
         let provisioned_bytes = size_bytes.saturating_sub(volume.extent_bytes()).into();
         self.check_quotas(
             &volume.tenant,
-            Tally {
+            QuotaUsage {
                 provisioned_bytes,
-                ..Tally::default()
+                ..QuotaUsage::default()
             },
         )?;
         if !force {
@@ -113,8 +113,9 @@ impl State {
         // A device that keeps a newer replica from before a recovery may have data in a new group, so it is not in sync
         // with empty replicas.
         let keeping = self.recovery.newer.get(&id).into_iter().flatten();
-        let silent = Vec::from_iter(silent.iter().chain(keeping).copied());
-        let placed = Placer::new(self, Some(id), volume, medium, &silent).place_from(&grown, volume.group_count())?;
+        let unresponsive = Vec::from_iter(unresponsive.iter().chain(keeping).copied());
+        let placed =
+            Placer::new(self, Some(id), volume, medium, &unresponsive).place_from(&grown, volume.group_count())?;
         Ok(Growth { size_bytes, placed })
     }
 
@@ -122,11 +123,11 @@ impl State {
         let volume = self.volumes.get_mut(&id).expect("the caller has found it");
         let name = volume.name.clone();
         let before = ByteSize(std::mem::replace(&mut volume.size_bytes, size_bytes));
-        volume.revise_at_once();
+        volume.revise_urgently();
         self.reindex_volume(id);
         self.add_groups(id, placed);
         let message = format!("volume `{name}` has grown from {before} to {}", ByteSize(size_bytes));
-        self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
     }
 }
 
@@ -155,12 +156,12 @@ mod tests {
         fixture
     }
 
-    fn grow(size_bytes: u64, silent: &[u8]) -> GrowVolume {
+    fn grow(size_bytes: u64, unresponsive: &[u8]) -> GrowVolume {
         GrowVolume {
             force: true,
             volume: by_name("v"),
             size_bytes,
-            silent: silent.iter().copied().map(device).collect(),
+            silent: unresponsive.iter().copied().map(device).collect(),
         }
     }
 

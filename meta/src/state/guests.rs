@@ -7,14 +7,14 @@ mod tests;
 
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
-use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, Family, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
 use super::codec::{self, fields, record};
-use super::command::Selector;
+use super::command::VolumeRef;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
@@ -23,7 +23,7 @@ record! {
     /// Command that decides a claim: an export's request to use a volume for one of its guests.
     pub struct ClaimVolume {
         /// The volume being claimed.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// The export's request, including the guest's identity and intent.
         pub claim: Claim,
         /// Set if the leader considers the current guest dead (D7): the turn in which that guest has the volume.
@@ -36,7 +36,7 @@ record! {
     /// Command that changes whether a volume is shared. The volume must not be in use.
     pub struct SetVolume {
         /// The volume to change.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Whether all guests of one export may write; `None` keeps the setting.
         pub shared: Option<bool>,
         /// Whether to take the volume from a disconnected guest that may still reconnect.
@@ -53,10 +53,10 @@ record! {
         /// Counter that increases each time the volume is granted to a guest.
         pub turn: GuestTurn,
         /// The guest that currently uses the volume, or that may reconnect to it.
-        pub guest: Option<Owner>,
+        pub guest: Option<CurrentGuest>,
         /// The last [`LOST_GUESTS_MAX`] guests that lost the volume, read alongside its current guest, or follow that
         /// guest as a migration target. Oldest first.
-        pub lost: Vec<Loser>,
+        pub lost: Vec<LostGuest>,
         /// Position at which the last guest's vhost-user rings stopped, which a migration target must match (D6).
         /// Cleared at the next turn.
         pub handover: Option<RingPosition>,
@@ -82,7 +82,7 @@ record! {
 
 record! {
     /// The guest that currently has the right to use a volume.
-    pub struct Owner {
+    pub struct CurrentGuest {
         /// Identity and description of the guest.
         pub guest: Guest,
         /// The claim under which the guest was last granted the volume.
@@ -92,14 +92,14 @@ record! {
 
 record! {
     /// An entry in a volume's `lost` list: a guest that has lost the volume, or that may only read it for now.
-    pub struct Loser {
+    pub struct LostGuest {
         /// Unique name of the guest.
         pub name: GuestName,
         /// The guest's most recent claim, which identifies the export run that last responded to the guest.
         pub last: LastClaim,
         /// Whether this guest reads alongside another guest. Only the export run in `last` knows whether it may still
         /// write (D5).
-        pub is_beside: bool,
+        pub is_side_reader: bool,
         /// The turn in which this guest began reading, if its export served no guest at that time. No guest writes
         /// until the next turn, so until then any export run may serve this reader.
         pub quiet_turn: Option<GuestTurn>,
@@ -123,16 +123,16 @@ impl LastClaim {
         }
     }
 
-    /// Returns whether the disconnect notice `goodbye` ends this claim (D2). A delayed notice must not count, because
+    /// Returns whether the disconnect notice `disconnect` ends this claim (D2). A delayed notice must not count, because
     /// the guest may have reconnected since.
-    fn is_ended_by(self, goodbye: &Claim) -> bool {
-        let is_later = self.run == goodbye.run && self.number < goodbye.number;
-        is_later || goodbye.want == Want::Ended || self == LastClaim::default()
+    fn is_ended_by(self, disconnect: &Claim) -> bool {
+        let is_later = self.run == disconnect.run && self.number < disconnect.number;
+        is_later || disconnect.kind == ClaimKind::Exited || self == LastClaim::default()
     }
 }
 
-impl Loser {
-    fn words(&self, time_ms: u64) -> String {
+impl LostGuest {
+    fn describe(&self, time_ms: u64) -> String {
         let when = match self.time_ms {
             0 => "before the metadata was recovered".to_string(),
             then => format!("{} s ago", time_ms.saturating_sub(then) / 1000),
@@ -147,16 +147,16 @@ impl Guests {
         let last = LastClaim::default();
         let guest = name.map(|name| Guest {
             name,
-            words: "a guest from before the recovery".to_string(),
+            description: "a guest from before the recovery".to_string(),
             ..Guest::default()
         });
         let mut guests = Guests {
             shared,
-            guest: guest.map(|guest| Owner { guest, last }),
+            guest: guest.map(|guest| CurrentGuest { guest, last }),
             ..Guests::default()
         };
         for name in lost {
-            guests.lose(*name, last, "another guest", 0);
+            guests.record_lost(*name, last, "another guest", 0);
         }
         guests
     }
@@ -180,7 +180,7 @@ impl Guests {
     /// Decides an export's `claim` for a guest, and updates the record. `held` is the generation under which the
     /// claiming export run holds the volume, if it does. `is_dead` says whether the leader considers the current guest
     /// dead.
-    pub fn judge(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
+    pub fn decide_claim(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
         Ruling {
             verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
             turn: self.turn,
@@ -193,43 +193,45 @@ impl Guests {
     fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool, is_dead: bool) -> Verdict {
         let name = claim.guest.name;
         let last = LastClaim::of(claim);
-        if claim.want.is_goodbye() {
-            self.hear_goodbye(claim);
-            return Verdict::Nothing;
+        if claim.kind.is_leaving() {
+            self.handle_disconnect(claim);
+            return Verdict::NotGranted;
         }
         if self.guest.as_ref().is_some_and(|owner| owner.last == last) {
             // This is a retry: the first response was lost.
             return Verdict::Granted;
         }
-        if claim.want == Want::Look || claim.turn != self.turn || (claim.holds && !holds) {
-            return Verdict::Nothing;
+        if claim.kind == ClaimKind::Query || claim.turn != self.turn || (claim.holds && !holds) {
+            return Verdict::NotGranted;
         }
         if self.shared {
             self.next_turn();
             return Verdict::Granted;
         }
-        if matches!(claim.want, Want::Plug | Want::Resume | Want::Follow) {
-            return self.judge_device(time_ms, claim, is_dead);
+        if matches!(claim.kind, ClaimKind::Plug | ClaimKind::Resume | ClaimKind::Follow) {
+            return self.decide_device_claim(time_ms, claim, is_dead);
         }
         if let Some(loser) = self.lost.iter_mut().find(|loser| loser.name == name) {
             let is_same_run = loser.last.run == claim.run;
             if is_same_run && loser.last.number > claim.number {
-                return Verdict::Nothing;
+                return Verdict::NotGranted;
             }
-            loser.is_beside &= is_same_run && loser.last.number >= claim.known_since;
+            loser.is_side_reader &= is_same_run && loser.last.number >= claim.known_since;
             loser.last = last;
-            if !loser.is_beside && loser.quiet_turn != Some(self.turn) {
-                return Verdict::Lost(loser.words(time_ms));
+            if !loser.is_side_reader && loser.quiet_turn != Some(self.turn) {
+                return Verdict::Lost(loser.describe(time_ms));
             }
         }
         let is_neighbour = |first: &Guest| first.name != name && first.export == claim.guest.export;
-        if self.is_moved(claim) {
+        if self.is_migrated(claim) {
             if claim.rings != self.handover {
-                return self.refuse_moved(time_ms, claim);
+                return self.refuse_migrated(time_ms, claim);
             }
-        } else if claim.want == Want::Beside || (claim.want == Want::Read && self.named().is_some_and(is_neighbour)) {
+        } else if claim.kind == ClaimKind::ReadAlongside
+            || (claim.kind == ClaimKind::Read && self.named().is_some_and(is_neighbour))
+        {
             self.note_reader(time_ms, claim);
-            return Verdict::Beside;
+            return Verdict::ReadAlongside;
         }
         self.grant(time_ms, claim)
     }
@@ -240,23 +242,23 @@ impl Guests {
         self.lost.retain(|loser| loser.name != guest.name);
         match self.name() == Some(guest.name) {
             true => self.next_turn(),
-            false => self.take_disk(&guest.words, time_ms),
+            false => self.take_disk(&guest.description, time_ms),
         }
         self.last_family = guest.family;
-        self.guest = Some(Owner { guest, last });
+        self.guest = Some(CurrentGuest { guest, last });
         Verdict::Granted
     }
 
     /// Handles a guest's disconnect notice (D2), or its handover to a migration target (D6).
-    fn hear_goodbye(&mut self, claim: &Claim) {
+    fn handle_disconnect(&mut self, claim: &Claim) {
         let name = claim.guest.name;
-        let is_leaving = |owner: &Owner| owner.guest.name == name && owner.last.is_ended_by(claim);
+        let is_leaving = |owner: &CurrentGuest| owner.guest.name == name && owner.last.is_ended_by(claim);
         if self.guest.as_ref().is_some_and(is_leaving) {
             // A notice of process exit carries no ring position, and must not erase an earlier handover.
             self.handover = claim.rings.or(self.handover);
             self.is_displaced = false;
         }
-        if claim.want != Want::Handover {
+        if claim.kind != ClaimKind::Handover {
             self.guest.take_if(|owner| is_leaving(owner));
             self.lost
                 .retain(|loser| loser.name != name || !loser.last.is_ended_by(claim));
@@ -265,7 +267,7 @@ impl Guests {
 
     /// Returns whether `claim` comes from an unknown guest that continues with another guest's memory, as after a
     /// migration or restore (D6).
-    fn is_moved(&self, claim: &Claim) -> bool {
+    fn is_migrated(&self, claim: &Claim) -> bool {
         let owner = self.guest.iter().map(|owner| owner.guest.name);
         let mut known = owner.chain(self.lost.iter().map(|loser| loser.name));
         claim.rings.is_some() && !known.any(|name| name == claim.guest.name)
@@ -273,12 +275,15 @@ impl Guests {
 
     /// Refuses a migrated guest that has no matching handover (D6), unless it may still wait for one. Its name goes
     /// into `lost`; otherwise it would take the volume when it reboots.
-    fn refuse_moved(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
+    fn refuse_migrated(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
         if claim.may_wait {
-            return Verdict::Nothing;
+            return Verdict::NotGranted;
         }
-        let owner = self.named().map_or("another guest", |owner| &owner.words).to_string();
-        self.lose(claim.guest.name, LastClaim::of(claim), &owner, time_ms);
+        let owner = self
+            .named()
+            .map_or("another guest", |owner| &owner.description)
+            .to_string();
+        self.record_lost(claim.guest.name, LastClaim::of(claim), &owner, time_ms);
         Verdict::Lost("it was migrated or restored, but its source has not handed the disk over to it".to_string())
     }
 
@@ -288,10 +293,13 @@ impl Guests {
         if self.lost.iter().any(|loser| loser.name == name) {
             return;
         }
-        let first = self.named().map_or("another guest", |first| &first.words).to_string();
-        let quiet_turn = (claim.want == Want::Read).then_some(self.turn);
-        if let Some(reader) = self.lose(name, LastClaim::of(claim), &first, time_ms) {
-            (reader.is_beside, reader.quiet_turn) = (true, quiet_turn);
+        let first = self
+            .named()
+            .map_or("another guest", |first| &first.description)
+            .to_string();
+        let quiet_turn = (claim.kind == ClaimKind::Read).then_some(self.turn);
+        if let Some(reader) = self.record_lost(name, LastClaim::of(claim), &first, time_ms) {
+            (reader.is_side_reader, reader.quiet_turn) = (true, quiet_turn);
         }
     }
 
@@ -299,7 +307,7 @@ impl Guests {
     /// followers lose the volume too (D8).
     pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take()
-            && let Some(loser) = self.lose(owner.guest.name, owner.last, by, time_ms)
+            && let Some(loser) = self.record_lost(owner.guest.name, owner.last, by, time_ms)
         {
             loser.family = owner.guest.family;
         }
@@ -315,7 +323,7 @@ impl Guests {
         (self.handover, self.is_displaced) = (None, false);
     }
 
-    fn lose(&mut self, name: GuestName, last: LastClaim, to: &str, time_ms: u64) -> Option<&mut Loser> {
+    fn record_lost(&mut self, name: GuestName, last: LastClaim, to: &str, time_ms: u64) -> Option<&mut LostGuest> {
         if name == GuestName::NONE {
             return None;
         }
@@ -323,14 +331,14 @@ impl Guests {
         self.lost.retain(|loser| loser.name != name);
         if self.lost.len() >= LOST_GUESTS_MAX {
             // A flood of readers must not push out a guest that once had the volume.
-            let reader = self.lost.iter().position(|loser| loser.is_beside);
-            let are_many = self.lost.iter().filter(|loser| loser.is_beside).count() >= LOST_GUESTS_MAX / 2;
+            let reader = self.lost.iter().position(|loser| loser.is_side_reader);
+            let are_many = self.lost.iter().filter(|loser| loser.is_side_reader).count() >= LOST_GUESTS_MAX / 2;
             self.lost.remove(reader.filter(|_| are_many).unwrap_or(0));
         }
-        self.lost.push(Loser {
+        self.lost.push(LostGuest {
             name,
             last,
-            is_beside: false,
+            is_side_reader: false,
             quiet_turn: None,
             follows: false,
             family: None,
@@ -351,7 +359,7 @@ impl Volume {
     /// Fails if a guest, or a migration target that follows it, may reconnect to the volume.
     fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
-            Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.words), advice)),
+            Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.description), advice)),
             None if self.guests.has_follower() => Err(self.in_use(FOLLOWER, advice)),
             None => Ok(()),
         }
@@ -364,7 +372,7 @@ impl Volume {
             Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
                 // Prefer the guest's description: an export serves many guests, so its address does not identify the
                 // one to stop.
-                let by = self.guests.named().map_or(&holder.address, |guest| &guest.words);
+                let by = self.guests.named().map_or(&holder.address, |guest| &guest.description);
                 Err(self.in_use(by, advice))
             }
             _ => Ok(()),
@@ -372,8 +380,8 @@ impl Volume {
     }
 
     fn in_use(&self, by: &str, advice: &str) -> Refusal {
-        let words = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
-        Refusal::new(Code::VolumeAttached, words)
+        let text = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
+        Refusal::new(Code::VolumeAttached, text)
     }
 
     /// Fails with `lost-disk` if `turn` is given and is no longer current, meaning that another guest has been granted
@@ -382,67 +390,69 @@ impl Volume {
         if turn.is_none_or(|turn| turn == self.guests.turn) {
             return Ok(());
         }
-        let words = format!(
+        let text = format!(
             "another guest was granted volume `{}` since the claim: claim it again",
             self.name
         );
-        Err(Refusal::new(Code::LostDisk, words))
+        Err(Refusal::new(Code::LostDisk, text))
     }
 }
 
 impl State {
     pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
         let claim = &command.claim;
-        if claim.guest.words.len() > GUEST_MESSAGE_BYTES_MAX {
-            let words = format!("an export may say at most {GUEST_MESSAGE_BYTES_MAX} bytes of a guest");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+        if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {
+            let text = format!("an export may say at most {GUEST_MESSAGE_BYTES_MAX} bytes of a guest");
+            return Err(Refusal::new(Code::InvalidArgument, text));
         }
-        if !claim.want.is_goodbye() {
+        if !claim.kind.is_leaving() {
             self.find_live(&command.volume)?.1.check_no_import(Some(claim.run))?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
-        if claim.holds && volume.unclaimed && !claim.want.is_goodbye() {
-            let words = format!(
+        if claim.holds && volume.unclaimed && !claim.kind.is_leaving() {
+            let text = format!(
                 "the client of volume `{}` has not reported since the recovery: try again",
                 volume.name
             );
-            return Err(Refusal::new(Code::Recovering, words));
+            return Err(Refusal::new(Code::Recovering, text));
         }
-        if claim.want == Want::Unused {
+        if claim.kind == ClaimKind::TakeIfUnused {
             volume.check_no_holder(Some(claim.run), "")?;
             volume.check_no_guest("")?;
         }
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
         let former = volume.guests.guest.clone();
-        let names = volume.guests.bare();
+        let names = volume.guests.for_descriptor();
         let is_handed_over =
-            claim.want == Want::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
+            claim.kind == ClaimKind::Follow || (claim.rings.is_some() && claim.rings == volume.guests.handover);
         let held = own.map(|holder| holder.generation);
         let is_dead = command.dead == Some(volume.guests.turn);
-        let mut ruling = volume.guests.judge(time_ms, claim, held, is_dead);
-        if let Verdict::Busy(words) = &mut ruling.verdict {
+        let mut ruling = volume.guests.decide_claim(time_ms, claim, held, is_dead);
+        if let Verdict::Busy(text) = &mut ruling.verdict {
             let advice = format!(", or take the disk from it with `cairn volume evict {}`", volume.name);
-            *words = volume.in_use(words, &advice).message;
+            *text = volume.in_use(text, &advice).message;
         }
-        if volume.guests.bare() != names {
+        if volume.guests.for_descriptor() != names {
             volume.revise();
         }
-        let is_other = |former: &Owner| {
+        let is_other = |former: &CurrentGuest| {
             former.guest.name != claim.guest.name
                 || (claim.guest.name == GuestName::NONE && former.last.run != claim.run)
         };
         let is_taken = ruling.verdict == Verdict::Granted && !is_handed_over;
         if let Some(former) = former.filter(|former| is_taken && is_other(former)) {
             let name = &volume.name;
-            let new = &claim.guest.words;
-            let old = &former.guest.words;
+            let new = &claim.guest.description;
+            let old = &former.guest.description;
             let message = format!("{new} has taken volume `{name}` over from {old}");
             let event = Event::new(time_ms, EventKind::TakenOver, message).of_volume(id, name);
-            self.note(event.because("the former guest had not said goodbye: it has moved, died, or runs twice"));
+            self.log_event(
+                event.with_cause("the former guest had not said goodbye: it has moved, died, or runs twice"),
+            );
         }
-        Ok(Outcome::Ruled(ruling))
+        Ok(Outcome::ClaimDecided(ruling))
     }
 
     pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
@@ -456,30 +466,30 @@ impl State {
         if !command.force {
             volume.check_no_guest(", or take the disk from it with --force")?;
         }
-        let loser = volume.guests.named().map(|guest| guest.words.clone());
+        let loser = volume.guests.named().map(|guest| guest.description.clone());
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
         let now = if shared { "shared" } else { "for one guest" };
         let lost = loser.map_or(String::new(), |loser| format!("; {loser} has lost the disk"));
         let message = format!("volume `{}` is {now} now{lost}", volume.name);
-        self.note(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }
 
 fields! {
-    Guest { name export process family words }
-    Claim { run number guest want turn holds known_since rings may_wait }
+    Guest { name export process family description }
+    Claim { run number guest kind turn holds known_since rings may_wait }
 }
 
-impl codec::Code for Want {
+impl codec::Codec for ClaimKind {
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(*self as u8);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Want::from_number(reader.u8()?.into()).ok_or(DecodeError::Invalid("want"))
+        ClaimKind::from_number(reader.u8()?.into()).ok_or(DecodeError::Invalid("want"))
     }
 }

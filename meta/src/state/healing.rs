@@ -33,23 +33,23 @@ impl State {
                 EventKind::Replaced,
                 format!(
                     "{} takes the place of {} in group {index} of volume `{name}`",
-                    self.device_message(&spare),
-                    self.device_message(&lost)
+                    self.describe_device(&spare),
+                    self.describe_device(&lost)
                 ),
             ),
             None => (
                 EventKind::Released,
                 format!(
                     "the replica of group {index} of volume `{name}` on {} is not needed any more",
-                    self.device_message(&lost)
+                    self.describe_device(&lost)
                 ),
             ),
         };
         let mut event = Event::new(time_ms, kind, message)
             .of_volume(volume_id, &name)
-            .because(&command.cause);
+            .with_cause(&command.cause);
         event.group = Some(index);
-        self.note_device(event, lost);
+        self.log_device_event(event, lost);
         self.put_group(id, group.clone());
         self.releases += 1;
         Ok(Outcome::Configured(vec![(index, group, None)]))
@@ -138,7 +138,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         match self.devices.get(&spare) {
-            Some(device) if device.state == DeviceState::Active && !device.forgot => {}
+            Some(device) if device.state == DeviceState::Active && !device.lost_writes => {}
             Some(_) => return refuse(format!("{spare} can't be a spare: it has failed, or was replaced")),
             None => {
                 return Err(Refusal::new(
@@ -147,7 +147,7 @@ impl State {
                 ));
             }
         }
-        if now.named().any(|device| *device == spare) {
+        if now.listed_devices().any(|device| *device == spare) {
             return refuse(format!("{spare} is named already, so it can't be a spare"));
         }
         if without.stale.len() >= STALE_MAX {
@@ -200,13 +200,13 @@ impl State {
         let name = volume.name.clone();
         let message = format!(
             "the replica of group {index} of volume `{name}` on {} moves to {}",
-            self.device_message(&from),
-            self.device_message(&to)
+            self.describe_device(&from),
+            self.describe_device(&to)
         );
         let event = Event::new(time_ms, EventKind::Moving, message);
-        let mut event = event.of_volume(volume_id, &name).because(&command.cause);
+        let mut event = event.of_volume(volume_id, &name).with_cause(&command.cause);
         event.group = Some(index);
-        self.note_device(event, to);
+        self.log_device_event(event, to);
         self.put_group(id, next.clone());
         Ok(Outcome::Configured(vec![(index, next, None)]))
     }
@@ -224,18 +224,18 @@ impl State {
             let Some(device) = self.devices.get_mut(&note.id) else {
                 continue;
             };
-            device.life.absent_ms = note.absent_ms;
-            if device.silent == note.silent {
+            device.attributes.absent_ms = note.absent_ms;
+            if device.unresponsive == note.silent {
                 continue;
             }
-            device.silent = note.silent;
-            let words = self.device_message(&note.id);
+            device.unresponsive = note.silent;
+            let device_label = self.describe_device(&note.id);
             let (kind, message) = match note.silent {
-                true => (EventKind::DeviceDown, format!("{words} is down")),
-                false => (EventKind::DeviceBack, format!("{words} is back")),
+                true => (EventKind::DeviceDown, format!("{device_label} is down")),
+                false => (EventKind::DeviceBack, format!("{device_label} is back")),
             };
-            let event = Event::new(time_ms, kind, message).because(&note.cause);
-            self.note_device(event, note.id);
+            let event = Event::new(time_ms, kind, message).with_cause(&note.cause);
+            self.log_device_event(event, note.id);
         }
         Ok(Outcome::Done)
     }

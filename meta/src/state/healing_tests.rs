@@ -8,7 +8,7 @@ use cairn_proto::ids::*;
 use super::command::*;
 use super::events::EventKind;
 use super::model::*;
-use super::placement::Spares;
+use super::placement::SpareSelector;
 use super::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::limits::*;
 
@@ -69,7 +69,7 @@ fn a_spare_takes_the_place_of_a_lost_member_and_is_filled() {
     // The holder's change that was on its way when the spare came is told what is now.
     assert_eq!(fixture.configure(1, 2, &[1, 2], &[3]), Ok(Some(ErrorCode::StaleEpoch)));
     assert!(
-        !fixture.0.is_unnamed(FIRST, &device(3), Epoch(1)),
+        !fixture.0.may_drop_replica(FIRST, &device(3), Epoch(1)),
         "it may be needed until the group is whole"
     );
     let releases = fixture.0.releases();
@@ -78,9 +78,15 @@ fn a_spare_takes_the_place_of_a_lost_member_and_is_filled() {
     fixture.configure(1, 4, &[1, 2, 4], &[]).unwrap();
     let whole = group(&fixture);
     assert!(whole.stale.is_empty() && whole.rebuilding.is_empty());
-    assert!(fixture.0.is_unnamed(FIRST, &device(3), Epoch(1)) && !fixture.0.is_unnamed(FIRST, &device(4), Epoch(1)));
+    assert!(
+        fixture.0.may_drop_replica(FIRST, &device(3), Epoch(1))
+            && !fixture.0.may_drop_replica(FIRST, &device(4), Epoch(1))
+    );
     let last = group(&fixture).epoch;
-    assert!(!fixture.0.is_unnamed(FIRST, &device(3), last), "it was named just now");
+    assert!(
+        !fixture.0.may_drop_replica(FIRST, &device(3), last),
+        "it was named just now"
+    );
     assert_eq!(fixture.0.releases(), releases + 1, "inventories are to be looked at");
     let tail = &kinds(&fixture)[kinds(&fixture).len() - 4..];
     use EventKind::*;
@@ -182,7 +188,7 @@ fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
     assert_eq!((now.rescue.len(), now.stale.clone()), (0, vec![device(2)]));
     // Now it is one too many.
     fixture.apply(replace(now.epoch.0, 2, None)).unwrap();
-    assert!(fixture.0.is_unnamed(FIRST, &device(2), Epoch(1)));
+    assert!(fixture.0.may_drop_replica(FIRST, &device(2), Epoch(1)));
     assert_eq!(kinds(&fixture).last(), Some(&EventKind::Released));
 }
 
@@ -206,7 +212,7 @@ fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_cop
             assert_eq!(group(&fixture).stale, [device(2), device(3)]);
         } else {
             let moved = MoveMember {
-                purpose: Purpose::Safety,
+                purpose: MovePurpose::Safety,
                 volume: FIRST.volume,
                 index: FIRST.index,
                 epoch: Epoch(1),
@@ -266,7 +272,7 @@ fn silence_and_return_are_written_down_once() {
         .apply(node("n1", [""; 3], vec![registration(device(1))]))
         .unwrap();
     assert!(
-        fixture.0.devices()[&device(1)].silent,
+        fixture.0.devices()[&device(1)].unresponsive,
         "until it is heard of for a while"
     );
     fixture
@@ -370,7 +376,7 @@ fn where_nobody_can_take_a_copy_the_devices_are_looked_at_once_for_all_groups_wi
     register(&mut fixture, 4, 10 * GIB, 0);
 
     let state = &fixture.0;
-    let mut spares = Spares::new(state, |silent| *silent == device(3), |_| None);
+    let mut spares = SpareSelector::new(state, |silent| *silent == device(3), |_| None);
     let looked_at = Cell::new(0);
     let chosen = state.groups().keys().filter_map(|id| {
         let may = |_: &DeviceId| {

@@ -27,19 +27,19 @@ pub(crate) struct Groups {
 struct Index {
     /// The properties of each volume at the time its groups were indexed, so that the same amounts are subtracted
     /// later.
-    shapes: Map<VolumeId, Shape>,
+    shapes: Map<VolumeId, VolumeShape>,
     /// Per-device index. Contains only devices that at least one group lists.
-    devices: Map<DeviceId, Duties>,
+    devices: Map<DeviceId, DeviceEntry>,
     /// Bytes promised on each device in `devices`: the space its groups would take if their volumes were completely
     /// written.
     promises: Map<DeviceId, u128>,
-    not_whole: Set<GroupId>,
-    under_way: Set<GroupId>,
+    unhealthy: Set<GroupId>,
+    in_transition: Set<GroupId>,
 }
 
 /// The properties of a volume that the group index depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Shape {
+struct VolumeShape {
     layout: Layout,
     extent_bytes: u64,
     replicas: usize,
@@ -48,7 +48,7 @@ struct Shape {
 
 /// Index entry of one device: the groups that use it, and the load that they commit it to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Duties {
+pub(super) struct DeviceEntry {
     /// Number of groups in which the device is in sync or joining.
     memberships: u64,
     /// The groups that list the device in any role.
@@ -59,7 +59,7 @@ pub(super) struct Duties {
     pub(super) copysets: BTreeMap<Vec<DeviceId>, u32>,
 }
 
-impl Duties {
+impl DeviceEntry {
     /// Returns whether any group of `volume` lists the device.
     pub(super) fn has_volume(&self, volume: VolumeId) -> bool {
         let first = GroupId {
@@ -70,7 +70,7 @@ impl Duties {
     }
 }
 
-static NO_DUTIES: LazyLock<Duties> = LazyLock::new(Duties::default);
+static NO_DUTIES: LazyLock<DeviceEntry> = LazyLock::new(DeviceEntry::default);
 
 impl Deref for Groups {
     type Target = Map<GroupId, Group>;
@@ -134,7 +134,7 @@ impl State {
             .map(|(id, volume)| (volume.name.clone(), *id))
             .collect();
         self.groups.index = Index::of(self);
-        self.follow_changes();
+        self.update_lookup();
     }
 
     /// Duplicates existing volumes and their groups until the state has `count` volumes. The indexes are not updated,
@@ -170,29 +170,29 @@ impl State {
 
     /// Returns whether to run the self-checks that scan the whole state. True only with debug assertions, and while the
     /// state is small.
-    pub(crate) fn checks_itself(&self) -> bool {
+    pub(crate) fn self_checks_enabled(&self) -> bool {
         cfg!(debug_assertions) && self.groups.len() + self.devices.len() <= SELF_CHECK_RECORDS_MAX
     }
 
     /// Returns the ordered set of groups that list `device` in any role.
     pub fn groups_on(&self, device: &DeviceId) -> &Set<GroupId> {
-        &self.duties(device).groups
+        &self.device_entry(device).groups
     }
 
     /// Returns the number of groups in which `device` is in sync or joining.
     pub(crate) fn memberships(&self, device: &DeviceId) -> u64 {
-        self.duties(device).memberships
+        self.device_entry(device).memberships
     }
 
     /// Returns the groups that are not fully healthy: all except those that list exactly `R` (the replica count)
     /// members, all in sync.
-    pub fn groups_not_whole(&self) -> &Set<GroupId> {
-        &self.groups.index.not_whole
+    pub fn unhealthy_groups(&self) -> &Set<GroupId> {
+        &self.groups.index.unhealthy
     }
 
     /// Returns the groups in which a spare is being filled or a replica is being moved.
-    pub fn groups_under_way(&self) -> &Set<GroupId> {
-        &self.groups.index.under_way
+    pub fn groups_in_transition(&self) -> &Set<GroupId> {
+        &self.groups.index.in_transition
     }
 
     /// Resolves each group id to its volume and group. All groups in `ids` must exist.
@@ -213,7 +213,7 @@ impl State {
         self.promises().get(device).copied().unwrap_or(0)
     }
 
-    pub(super) fn duties(&self, device: &DeviceId) -> &Duties {
+    pub(super) fn device_entry(&self, device: &DeviceId) -> &DeviceEntry {
         self.groups.index.devices.get(device).unwrap_or(&NO_DUTIES)
     }
 }
@@ -228,21 +228,21 @@ impl Index {
     }
 
     fn add(&mut self, id: GroupId, group: &Group, volume: &Volume) {
-        let shape = *self.shapes.get_or_insert_with(id.volume, || Shape {
+        let shape = *self.shapes.get_or_insert_with(id.volume, || VolumeShape {
             layout: volume.layout,
             extent_bytes: volume.extent_bytes(),
             replicas: volume.replicas.into(),
             floor_iops: volume.qos.floor(),
         });
-        let named = named(group);
+        let named = listed_devices(group);
         if named.len() != shape.replicas || named != group.in_sync {
-            self.not_whole.insert(id);
+            self.unhealthy.insert(id);
         }
         if !group.rebuilding.is_empty() || group.moving.is_some() {
-            self.under_way.insert(id);
+            self.in_transition.insert(id);
         }
         for device in &named {
-            let duties = self.devices.get_or_insert_with(*device, Duties::default);
+            let duties = self.devices.get_or_insert_with(*device, DeviceEntry::default);
             duties.memberships += u64::from(group.has(device));
             if shape.floor_iops > 0 && !duties.has_volume(id.volume) {
                 duties.floor_iops += shape.floor_iops;
@@ -259,9 +259,9 @@ impl Index {
 
     fn subtract(&mut self, id: GroupId, group: &Group) {
         let shape = self.shapes[&id.volume];
-        let named = named(group);
-        self.not_whole.remove(&id);
-        self.under_way.remove(&id);
+        let named = listed_devices(group);
+        self.unhealthy.remove(&id);
+        self.in_transition.remove(&id);
         for device in &named {
             let duties = self.devices.get_mut(device).expect("the group was added");
             duties.memberships -= u64::from(group.has(device));
@@ -287,8 +287,8 @@ impl Index {
 }
 
 /// Returns the devices that `group` lists in any role, sorted and deduplicated.
-fn named(group: &Group) -> Vec<DeviceId> {
-    let mut named: Vec<DeviceId> = group.named().copied().collect();
+fn listed_devices(group: &Group) -> Vec<DeviceId> {
+    let mut named: Vec<DeviceId> = group.listed_devices().copied().collect();
     named.sort_unstable();
     named.dedup();
     named
@@ -304,11 +304,11 @@ mod tests {
         let mut fixture = Fixture::new(4);
         fixture.apply(create("v", GIB)).unwrap();
         fixture.apply(attach("v", 1, false)).unwrap();
-        assert!(fixture.0.groups_not_whole().is_empty() && fixture.0.groups_on(&device(4)).is_empty());
+        assert!(fixture.0.unhealthy_groups().is_empty() && fixture.0.groups_on(&device(4)).is_empty());
         assert_eq!(fixture.configure(1, 1, &[1, 2], &[4]), Ok(None));
         let state = &mut fixture.0;
         assert_eq!(
-            (state.groups_not_whole().len(), state.groups_on(&device(4)).len()),
+            (state.unhealthy_groups().len(), state.groups_on(&device(4)).len()),
             (1, 1)
         );
 

@@ -7,12 +7,12 @@ use cairn_api::Code;
 use cairn_api::names::full_name;
 use cairn_proto::ids::VolumeId;
 
+use super::backups::{METADATA_ID, check_store_name};
 use super::codec::record;
-use super::command::Selector;
+use super::command::VolumeRef;
 use super::events::{Event, EventKind};
 use super::map::Set;
 use super::model::{State, Volume};
-use super::offsite::{METADATA_ID, check_store_name};
 use super::principals::check_name;
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal, is_name};
@@ -28,7 +28,7 @@ record! {
     /// A volume's labels, description and schedules. They do not fit into the descriptor on the devices, so only a
     /// metadata backup can restore them.
     #[derive(Default)]
-    pub struct Notes {
+    pub struct VolumeAttributes {
         /// Key-value labels, for external tools and for selecting schedules.
         pub labels: BTreeMap<String, String>,
         /// Human-readable description of the volume.
@@ -70,7 +70,7 @@ record! {
     /// Command that changes properties of a volume. Fields that are `None` or empty leave the property unchanged.
     pub struct UpdateVolume {
         /// The volume to update.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// New name for the volume; must not be used by another volume.
         pub name: Option<String>,
         /// Whether to rename the volume even while it is in use.
@@ -79,11 +79,11 @@ record! {
         pub waits_when_full: Option<bool>,
         /// Name of the new placement profile; an empty string removes the profile. See [`Volume::profile`].
         pub profile: Option<String>,
-        /// New description of the volume. See [`Notes::description`].
+        /// New description of the volume. See [`VolumeAttributes::description`].
         pub description: Option<String>,
-        /// Labels to set or remove. See [`Notes::labels`].
+        /// Labels to set or remove. See [`VolumeAttributes::labels`].
         pub labels: Edits<String>,
-        /// Schedules to set or remove. See [`Notes::schedules`].
+        /// Schedules to set or remove. See [`VolumeAttributes::schedules`].
         pub schedules: Edits<Schedule>,
         /// Starts or finishes an import into the volume.
         pub import: Option<super::history::ImportStep>,
@@ -107,7 +107,7 @@ impl State {
     /// Returns the schedules that apply to `volume`, by name. The volume's own schedule overrides a label schedule with
     /// the same name.
     pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
-        let Notes { labels, schedules, .. } = &volume.notes;
+        let VolumeAttributes { labels, schedules, .. } = &volume.attributes;
         let by_label = self
             .label_schedules()
             .iter()
@@ -161,7 +161,7 @@ impl State {
                 format!("there is a volume `{name}` already (id {id}): choose another name, or delete that one first"),
             ));
         }
-        match self.not_served(&Selector::Name(name.to_string())) {
+        match self.not_served(&VolumeRef::Name(name.to_string())) {
             absence if absence.code == Code::VolumeNotFound => Ok(()),
             doubt => Err(doubt),
         }
@@ -172,19 +172,23 @@ impl State {
         let mut new = Volume {
             name: full_name(&old.tenant, command.name.as_ref().unwrap_or(&old.name)),
             waits_when_full: command.waits_when_full.unwrap_or(old.waits_when_full),
-            notes: old.notes.updated(command)?,
+            attributes: old.attributes.updated(command)?,
             ..old.clone()
         };
-        let kept = |volume| self.snapshot_schedules(volume).map(|(_, it)| it.most()).sum::<u32>();
+        let kept = |volume| {
+            self.snapshot_schedules(volume)
+                .map(|(_, it)| it.max_snapshots())
+                .sum::<u32>()
+        };
         if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
-            let words =
+            let message =
                 format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
-            return Err(Refusal::new(Code::TooMany, words));
+            return Err(Refusal::new(Code::TooMany, message));
         }
         let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
-        let silent = || Vec::from_iter(self.devices.iter().filter(|(_, it)| it.silent).map(|(id, _)| *id));
+        let unresponsive = || Vec::from_iter(self.devices.iter().filter(|(_, it)| it.unresponsive).map(|(id, _)| *id));
         let growth = growth
-            .map(|it| self.plan_growth(id, it.size_bytes, command.force, &silent()))
+            .map(|it| self.plan_growth(id, it.size_bytes, command.force, &unresponsive()))
             .transpose()?;
         if let Some(step) = command.import {
             new.step_import(step)?;
@@ -193,12 +197,12 @@ impl State {
         let mut events = Vec::new();
         if let Some(profile) = command.profile.as_ref().filter(|name| **name != old.profile) {
             self.assign_profile(id, &mut new, profile)?;
-            let words = if profile.is_empty() {
+            let message = if profile.is_empty() {
                 "has no profile now".to_string()
             } else {
                 format!("has profile `{profile}` now")
             };
-            events.push((EventKind::VolumeSet, words));
+            events.push((EventKind::VolumeSet, message));
         }
         if new.name != old.name {
             check_volume_name(&new.name, &new.tenant)?;
@@ -212,12 +216,15 @@ impl State {
             events.push((EventKind::VolumeSet, format!("has `on_full = {now}` now")));
         }
         if !events.is_empty() {
-            new.revise_at_once();
+            new.revise_urgently();
         }
         for (differs, what) in [
-            (new.notes.labels != old.notes.labels, "other labels"),
-            (new.notes.description != old.notes.description, "another description"),
-            (new.notes.schedules != old.notes.schedules, "other schedules"),
+            (new.attributes.labels != old.attributes.labels, "other labels"),
+            (
+                new.attributes.description != old.attributes.description,
+                "another description",
+            ),
+            (new.attributes.schedules != old.attributes.schedules, "other schedules"),
         ] {
             events.extend(differs.then(|| (EventKind::VolumeSet, format!("has {what} now"))));
         }
@@ -229,13 +236,13 @@ impl State {
         if has_other_floor {
             self.reindex_volume(id);
         }
-        for (kind, words) in events {
+        for (kind, message) in events {
             let name = if kind == EventKind::VolumeRenamed {
                 &old_name
             } else {
                 &new.name
             };
-            self.note(Event::new(time_ms, kind, format!("volume `{name}` {words}")).of_volume(id, &new.name));
+            self.log_event(Event::new(time_ms, kind, format!("volume `{name}` {message}")).of_volume(id, &new.name));
         }
         if let Some(growth) = growth {
             self.grow(time_ms, id, growth);
@@ -271,7 +278,7 @@ impl State {
                 Some(on) => format!("schedule `{name}` was set for the label {}={}", on.key, on.value),
                 None => format!("schedule `{name}` was removed"),
             };
-            self.note(Event::new(time_ms, EventKind::SettingChanged, message));
+            self.log_event(Event::new(time_ms, EventKind::SettingChanged, message));
         }
         Ok(Outcome::Done)
     }
@@ -291,9 +298,9 @@ impl Volume {
     }
 }
 
-impl Notes {
-    fn updated(&self, command: &UpdateVolume) -> Result<Notes, Refusal> {
-        let new = Notes {
+impl VolumeAttributes {
+    fn updated(&self, command: &UpdateVolume) -> Result<VolumeAttributes, Refusal> {
+        let new = VolumeAttributes {
             labels: edited(&self.labels, &command.labels),
             description: command.description.as_ref().unwrap_or(&self.description).clone(),
             schedules: edited(&self.schedules, &command.schedules),
@@ -316,7 +323,7 @@ impl LabelSchedule {
 
 impl Schedule {
     /// Returns the maximum number of snapshots that the schedule can have at once. Locked snapshots may exceed `keep`.
-    fn most(&self) -> u32 {
+    fn max_snapshots(&self) -> u32 {
         let locked = self.lock_ms.unwrap_or(0).div_ceil(self.every_ms.max(1));
         self.keep.max(locked.try_into().unwrap_or(u32::MAX))
     }
@@ -324,18 +331,18 @@ impl Schedule {
     fn check(&self, name: &str) -> Result<(), Refusal> {
         check_name(name, "schedule", SCHEDULE_NAME_BYTES_MAX)?;
         self.lock_ms.map_or(Ok(()), super::history::check_lock_length)?;
-        if self.most() > self.keep.max(SCHEDULE_KEEP_MAX) {
-            let words = format!(
+        if self.max_snapshots() > self.keep.max(SCHEDULE_KEEP_MAX) {
+            let message = format!(
                 "schedule `{name}` would have {} locked snapshots, and {SCHEDULE_KEEP_MAX} are allowed: take \
                  them less often, or lock them for less time",
-                self.most()
+                self.max_snapshots()
             );
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            return Err(Refusal::new(Code::InvalidArgument, message));
         }
         let (most, what) = match &self.store {
             Some(_) if self.lock_ms.is_some() => {
-                let words = "a schedule can't lock backups: set `lock` for the store, in the movers' configuration";
-                return Err(Refusal::new(Code::InvalidArgument, words));
+                let message = "a schedule can't lock backups: set `lock` for the store, in the movers' configuration";
+                return Err(Refusal::new(Code::InvalidArgument, message));
             }
             Some(store) => check_store_name(store).map(|()| (SCHEDULE_BACKUPS_MAX, "backups"))?,
             None => (SCHEDULE_KEEP_MAX, "snapshots"),
@@ -343,8 +350,8 @@ impl Schedule {
         if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=most).contains(&self.keep) {
             return Ok(());
         }
-        let words = format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {most} {what}");
-        Err(Refusal::new(Code::InvalidArgument, words))
+        let message = format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {most} {what}");
+        Err(Refusal::new(Code::InvalidArgument, message))
     }
 }
 
@@ -367,8 +374,8 @@ pub(super) fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(),
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         return Ok(());
     }
-    let words = format!("write {what} in one line of at most {bytes_max} bytes, without control characters");
-    Err(Refusal::new(Code::InvalidArgument, words))
+    let message = format!("write {what} in one line of at most {bytes_max} bytes, without control characters");
+    Err(Refusal::new(Code::InvalidArgument, message))
 }
 
 fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
@@ -479,7 +486,12 @@ pub(crate) mod tests {
             });
             assert_eq!(fixture.refused(set), Code::InvalidArgument);
         }
-        assert!(fixture.0.descriptor(VolumeId(1), &cairn_trust::draw_key()).is_some());
+        assert!(
+            fixture
+                .0
+                .descriptor(VolumeId(1), &cairn_trust::generate_key())
+                .is_some()
+        );
         assert_eq!(State::decode(&fixture.0.encode()), Ok(fixture.0));
     }
 }

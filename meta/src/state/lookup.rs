@@ -2,7 +2,7 @@
 //!
 //! The indexes keep a cheap copy of each map and update themselves from the differences to it, so no change can bypass
 //! them. They are up to date between commands; a command that needs to see its own changes calls
-//! [`State::follow_changes`].
+//! [`State::update_lookup`].
 
 use std::ops::Bound;
 
@@ -15,15 +15,15 @@ use crate::state::map::{Map, Set};
 use crate::state::model::{Device, Node, State, Volume};
 use crate::state::principals::Principal;
 use crate::state::profiles::Medium;
-use crate::state::recovery::Found;
-use crate::state::tenants::Tally;
+use crate::state::recovery::DiscoveredVolume;
+use crate::state::tenants::QuotaUsage;
 
 /// The secondary indexes, and the copies of the state's maps from their last update. Derived data that snapshots do not
 /// encode.
 #[derive(Clone, Default)]
 pub(crate) struct Lookup {
     volumes: Map<VolumeId, Volume>,
-    found: Map<VolumeId, Found>,
+    discovered: Map<VolumeId, DiscoveredVolume>,
     devices: Map<DeviceId, Device>,
     promises: Map<DeviceId, u128>,
     nodes: Map<NodeId, Node>,
@@ -41,7 +41,7 @@ pub(crate) struct Tables {
     /// Number of public snapshots, including those of volumes in the trash.
     pub(crate) public_snapshots: usize,
     /// Resource usage of each tenant that has at least one volume.
-    pub(crate) tallies: Map<String, Tally>,
+    pub(crate) quota_usage: Map<String, QuotaUsage>,
 
     pub(crate) listings: Listings,
     /// Attached volumes, indexed by the principal of their holder.
@@ -51,8 +51,8 @@ pub(crate) struct Tables {
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     /// Volumes, indexed by the ids of the requests that took their snapshots.
     pub(crate) volumes_by_request: Table<RequestId, VolumeId>,
-    pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
-    pub(crate) found_by_name: Table<String, VolumeId>,
+    pub(crate) discovered_by_origin: Table<VolumeId, VolumeId>,
+    pub(crate) discovered_by_name: Table<String, VolumeId>,
     /// Number of volumes for each (profile name, replica count).
     pub(crate) volumes_per_profile: Map<(String, u8), u64>,
     pub(crate) commitments: super::space::Commitments,
@@ -80,7 +80,7 @@ impl<K: Ord + Clone, I: Ord + Clone> Table<K, I> {
         later.map_while(move |(found, id)| id.as_ref().filter(|_| *found == key))
     }
 
-    fn follow<V, L: IntoIterator<Item = K>>(&mut self, (id, old, new): Change<'_, I, V>, keys: impl Fn(&V) -> L) {
+    fn apply_change<V, L: IntoIterator<Item = K>>(&mut self, (id, old, new): Change<'_, I, V>, keys: impl Fn(&V) -> L) {
         let of = |record: Option<&V>| record.map(&keys).into_iter().flatten();
         if of(old).ne(of(new)) {
             for key in of(old) {
@@ -129,7 +129,7 @@ impl Default for Listings {
         Listings {
             live: Listing::new(|_, it| it.trash.is_none().then(|| it.name.clone())),
             scheduled: Listing::new(|_, it| {
-                (it.trash.is_none() && !it.notes.schedules.is_empty()).then(|| it.name.clone())
+                (it.trash.is_none() && !it.attributes.schedules.is_empty()).then(|| it.name.clone())
             }),
             with_snapshots: Listing::new(|id, it| {
                 (it.offers_snapshots() && !it.history.snapshots.is_empty()).then_some(id)
@@ -140,11 +140,11 @@ impl Default for Listings {
 }
 
 impl Listings {
-    fn follow(&mut self, change: Change<'_, VolumeId, Volume>) {
-        self.live.follow(change);
-        self.scheduled.follow(change);
-        self.with_snapshots.follow(change);
-        self.trash.follow(change);
+    fn apply_change(&mut self, change: Change<'_, VolumeId, Volume>) {
+        self.live.apply_change(change);
+        self.scheduled.apply_change(change);
+        self.with_snapshots.apply_change(change);
+        self.trash.apply_change(change);
     }
 }
 
@@ -171,7 +171,7 @@ impl<K: Ord + Clone> Listing<K> {
             .map(|(key, _)| key)
     }
 
-    fn follow(&mut self, (id, old, new): Change<'_, VolumeId, Volume>) {
+    fn apply_change(&mut self, (id, old, new): Change<'_, VolumeId, Volume>) {
         let place = |it: &Volume| {
             let key = ((self.key)(*id, it)?, *id);
             let tenant = (!it.tenant.is_empty()).then(|| Audience::Tenant(it.tenant.clone()));
@@ -212,12 +212,16 @@ impl<K: Ord> Eq for Listing<K> {}
 
 type Change<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
-fn follow<K: Ord + Clone, V: Clone + Eq>(seen: &mut Map<K, V>, now: &Map<K, V>, note: impl FnMut(Change<'_, K, V>)) {
+fn apply_diff<K: Ord + Clone, V: Clone + Eq>(
+    seen: &mut Map<K, V>,
+    now: &Map<K, V>,
+    note: impl FnMut(Change<'_, K, V>),
+) {
     now.changes_since(seen).for_each(note);
     *seen = now.clone();
 }
 
-pub(super) fn follow_set(
+pub(super) fn update_set(
     set: &mut Set<VolumeId>,
     (id, old, new): Change<'_, VolumeId, Volume>,
     belongs: fn(&Volume) -> bool,
@@ -229,7 +233,7 @@ pub(super) fn follow_set(
     };
 }
 
-fn follow_counts<K: Ord + Clone>(
+fn update_counts<K: Ord + Clone>(
     counts: &mut Map<K, u64>,
     (_, old, new): Change<'_, VolumeId, Volume>,
     key: fn(&Volume) -> Option<K>,
@@ -254,66 +258,76 @@ impl State {
         self.lookup().devices_by_node.of(node).map(|id| (id, &self.devices[id]))
     }
 
-    pub(super) fn follow_changes(&mut self) {
+    pub(super) fn update_lookup(&mut self) {
         let promises = self.promises().clone();
         let seen = &mut self.lookup;
         let origin = |it: &Volume| Some(it.history.origin?.volume);
         let tables = &mut seen.tables;
-        follow(&mut seen.volumes, &self.volumes, |change| {
+        apply_diff(&mut seen.volumes, &self.volumes, |change| {
             let count = |volume: Option<&Volume>| volume.map_or(0, |it| it.history.snapshots.len());
             tables.snapshots = tables.snapshots + count(change.2) - count(change.1);
             let public = |it: &Volume| it.history.snapshots.values().filter(|it| it.public).count();
             tables.public_snapshots = tables.public_snapshots + change.2.map_or(0, public) - change.1.map_or(0, public);
-            Tally::follow(&mut tables.tallies, change.1, change.2);
+            QuotaUsage::apply_change(&mut tables.quota_usage, change.1, change.2);
 
             tables
                 .volumes_by_holder
-                .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
-            tables.volumes_by_origin.follow(change, origin);
-            tables.volumes_by_request.follow(change, |it| {
+                .apply_change(change, |it| Some(it.holder.as_ref()?.principal.clone()));
+            tables.volumes_by_origin.apply_change(change, origin);
+            tables.volumes_by_request.apply_change(change, |it| {
                 Vec::from_iter(it.history.snapshots.values().filter_map(Snapshot::open_request))
             });
-            tables.volumes_by_export.follow(change, |it| {
+            tables.volumes_by_export.apply_change(change, |it| {
                 let owner = it.guests.guest.as_ref().filter(|_| it.trash.is_none());
                 let ids = owner.map(|owner| [owner.guest.export.0, owner.last.run.0]);
                 ids.into_iter().flatten().filter(|id| *id != [0; 16])
             });
-            follow_counts(&mut tables.volumes_per_profile, change, |it| {
+            update_counts(&mut tables.volumes_per_profile, change, |it| {
                 (!it.profile.is_empty()).then(|| (it.profile.clone(), it.replicas))
             });
-            tables.watchlist.follow(change);
-            tables.listings.follow(change);
+            tables.watchlist.apply_change(change);
+            tables.listings.apply_change(change);
         });
-        follow(&mut seen.found, &self.recovery.found, |change| {
-            tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));
-            tables.found_by_name.follow(change, |it| it.name().map(String::from));
+        apply_diff(&mut seen.discovered, &self.recovery.discovered, |change| {
+            tables
+                .discovered_by_origin
+                .apply_change(change, |it| origin(it.record.as_ref()?));
+            tables
+                .discovered_by_name
+                .apply_change(change, |it| it.name().map(String::from));
         });
         // Apply the changed promises against the old device records first, then the changed devices.
-        follow(&mut seen.promises, &promises, |(id, old, new)| {
+        apply_diff(&mut seen.promises, &promises, |(id, old, new)| {
             tables
                 .commitments
-                .follow([old, new].map(|promise| (seen.devices.get(id), promise)));
+                .apply_change([old, new].map(|promise| (seen.devices.get(id), promise)));
         });
-        follow(&mut seen.devices, &self.devices, |change| {
+        apply_diff(&mut seen.devices, &self.devices, |change| {
             tables
                 .commitments
-                .follow([change.1, change.2].map(|device| (device, promises.get(change.0))));
-            tables.devices_by_node.follow(change, |it| [it.node]);
+                .apply_change([change.1, change.2].map(|device| (device, promises.get(change.0))));
+            tables.devices_by_node.apply_change(change, |it| [it.node]);
             tables
                 .devices_by_medium
-                .follow(change, |it| it.medium().filter(|_| it.is_in_use()));
-            tables.devices_by_principal.follow(change, |it| [it.principal.clone()]);
+                .apply_change(change, |it| it.medium().filter(|_| it.is_in_use()));
+            tables
+                .devices_by_principal
+                .apply_change(change, |it| [it.principal.clone()]);
         });
-        follow(&mut seen.nodes, &self.nodes, |change| {
-            tables.nodes_by_name.follow(change, |it| [it.name.clone()]);
-            tables.nodes_by_principal.follow(change, |it| [it.principal.clone()]);
+        apply_diff(&mut seen.nodes, &self.nodes, |change| {
+            tables.nodes_by_name.apply_change(change, |it| [it.name.clone()]);
+            tables
+                .nodes_by_principal
+                .apply_change(change, |it| [it.principal.clone()]);
         });
-        follow(&mut seen.exports, &self.exports, |change| {
-            tables.exports_by_identity.follow(change, |it| [it.identity()]);
-            tables.exports_by_principal.follow(change, |it| [it.principal.clone()]);
+        apply_diff(&mut seen.exports, &self.exports, |change| {
+            tables.exports_by_identity.apply_change(change, |it| [it.identity()]);
+            tables
+                .exports_by_principal
+                .apply_change(change, |it| [it.principal.clone()]);
         });
-        follow(&mut seen.principals, &self.principals, |change| {
-            tables.principals_by_key.follow(change, Principal::keys);
+        apply_diff(&mut seen.principals, &self.principals, |change| {
+            tables.principals_by_key.apply_change(change, Principal::keys);
             match change.2.is_some_and(|it| it.old_key.is_some()) {
                 true => tables.watchlist.rotating.insert(change.0.clone()),
                 false => tables.watchlist.rotating.remove(change.0),

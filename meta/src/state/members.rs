@@ -60,7 +60,7 @@ impl State {
         let address = &command.address;
         if self.members.insert(id, member).is_none() {
             let message = format!("metadata server {id} at {address} was added");
-            self.note(Event::new(time_ms, EventKind::MemberAdded, message));
+            self.log_event(Event::new(time_ms, EventKind::MemberAdded, message));
         }
         Ok(Outcome::Done)
     }
@@ -93,7 +93,7 @@ impl State {
             self.upgrade.members.remove(&command.id);
             self.upgrade.reserved.remove(&Server::Meta(command.id));
             let message = format!("metadata server {} at {} was removed", command.id, member.address);
-            self.note(Event::new(time_ms, EventKind::MemberRemoved, message));
+            self.log_event(Event::new(time_ms, EventKind::MemberRemoved, message));
         }
         Ok(Outcome::Done)
     }
@@ -101,7 +101,7 @@ impl State {
     /// Returns the command that records a member's address and directory id, or `None` if nothing has changed or
     /// [`Self::apply`] would refuse it. A leader that proposed a refused command would repeat it forever, and propose
     /// nothing else.
-    pub fn news_of_member(&self, id: u64, address: &str, directory: u64) -> Option<UpdateMember> {
+    pub fn member_update(&self, id: u64, address: &str, directory: u64) -> Option<UpdateMember> {
         let member = self.members.get(&id)?;
         let address = if is_address(address) { address } else { &member.address };
         let is_itself = member.directory == 0 || member.directory == directory;
@@ -151,14 +151,14 @@ mod tests {
         };
         let mut state = State::new(BTreeMap::from([(1, member)]));
         for (address, directory) in [("no address", 7), ("b:1", 7), ("no address", 7), ("b:1", 7)] {
-            if let Some(update) = state.news_of_member(1, address, directory) {
+            if let Some(update) = state.member_update(1, address, directory) {
                 state.update_member(&update).unwrap();
             }
-            assert_eq!(state.news_of_member(1, address, directory), None);
+            assert_eq!(state.member_update(1, address, directory), None);
         }
         let known = &state.members[&1];
         assert_eq!((known.address.as_str(), known.directory), ("b:1", 7));
-        assert_eq!(state.news_of_member(1, "c:1", 8), None, "it has lost its directory");
-        assert_eq!(state.news_of_member(2, "c:1", 7), None, "nobody knows it");
+        assert_eq!(state.member_update(1, "c:1", 8), None, "it has lost its directory");
+        assert_eq!(state.member_update(2, "c:1", 7), None, "nobody knows it");
     }
 }

@@ -8,6 +8,8 @@
 pub mod access;
 #[cfg(test)]
 pub(crate) mod access_tests;
+mod audit_events;
+pub mod backups;
 pub(crate) mod codec;
 pub mod command;
 pub(crate) mod devices;
@@ -31,7 +33,7 @@ pub mod mutes;
 pub mod nodes;
 #[cfg(test)]
 mod nodes_tests;
-pub mod offsite;
+pub mod outage;
 pub(crate) mod parts;
 pub(crate) mod placement;
 pub mod principals;
@@ -46,11 +48,9 @@ pub mod samples;
 pub mod settings;
 pub mod snapshot;
 pub mod space;
-pub mod stop;
 pub mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
-mod trail;
 pub mod trash;
 pub mod upgrade;
 #[cfg(test)]
@@ -99,7 +99,7 @@ pub enum Outcome {
     /// The layer number allocated to each volume for a snapshot attempt.
     Numbered(BTreeMap<VolumeId, Layer>),
     /// The decision on a guest's claim to use a volume.
-    Ruled(cairn_proto::guests::Ruling),
+    ClaimDecided(cairn_proto::guests::Ruling),
     /// The affected principal after the command or, for a revocation, just before it.
     Principal(principals::Principal),
     /// An attachment was granted. Includes the group configurations as of the commit.
@@ -131,7 +131,7 @@ pub struct DeviceOutcome {
     pub refusal: Option<Refusal>,
     /// Whether the device reported a lower commit sequence than before, and so seems to have lost writes. Such a device
     /// is registered only once its node has confirmed the loss.
-    pub forgot: bool,
+    pub lost_writes: bool,
 }
 
 impl State {
@@ -157,8 +157,8 @@ impl State {
         }
         self.events
             .change_range(first_event.., |_, event| event.by.clone_from(&logged.by));
-        self.follow_changes();
-        if self.checks_itself() {
+        self.update_lookup();
+        if self.self_checks_enabled() {
             assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
             assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
         }
@@ -275,7 +275,7 @@ impl State {
 
     /// Checks the invariants that must hold between any two commands. The error describes the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
-        self.offsite.check()?;
+        self.backups.check()?;
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {
@@ -346,7 +346,7 @@ impl State {
             if !group.moving.as_ref().is_none_or(is_open) {
                 return fail(format!("group {id} moves a replica that is none, or to nobody"));
             }
-            if let Some(device) = group.named().find(|device| !self.devices.contains_key(device)) {
+            if let Some(device) = group.listed_devices().find(|device| !self.devices.contains_key(device)) {
                 return fail(format!("group {id} names the unknown device {device}"));
             }
         }

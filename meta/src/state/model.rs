@@ -10,23 +10,23 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
 use cairn_proto::quorum::Quorums;
-use cairn_proto::replication::{self, GroupConfig, Origin};
+use cairn_proto::replication::{self, GroupConfig, Provenance};
 
-use crate::state::codec::{Code, numbered, record};
+use crate::state::codec::{Codec, numbered, record};
 use crate::state::events::Event;
 use crate::state::guests::Guests;
 use crate::state::history::History;
 use crate::state::index::Groups;
-use crate::state::labels::Notes;
+use crate::state::labels::VolumeAttributes;
 use crate::state::lookup::Lookup;
 use crate::state::map::Map;
-use crate::state::nodes::DeviceLife;
+use crate::state::nodes::DeviceAttributes;
 use crate::state::principals::Principal;
 use crate::state::qos::VolumeQos;
 use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
 use crate::state::space::UsageDays;
-use crate::state::trash::Trashed;
+use crate::state::trash::TrashRecord;
 
 record! {
     /// Physical location of a device, from the outermost level inwards; the device itself is the innermost level. Empty
@@ -69,7 +69,7 @@ impl Spread {
 
 numbered! {
     /// Reason for moving a replica to another device. All reasons except `Safety` yield to repairs.
-    pub enum Purpose {
+    pub enum MovePurpose {
         /// The source device is lost or being drained, or shares a failure domain with another replica.
         Safety = 1,
         /// The source device is nearly full, and is about to refuse writes.
@@ -150,9 +150,9 @@ record! {
         /// Tenant that owns the volume; empty for none. Fixed at creation.
         pub tenant: String,
         /// The volume's labels, description and schedules.
-        pub notes: Notes,
+        pub attributes: VolumeAttributes,
         /// Details of the deletion while the volume is in the trash; `None` otherwise.
-        pub trash: Option<Trashed>,
+        pub trash: Option<TrashRecord>,
         /// Size of the volume in bytes; a multiple of 512.
         pub size_bytes: u64,
         /// Mapping of the volume's chunks to groups. Fixed at creation.
@@ -217,7 +217,7 @@ record! {
         /// member could not be ejected when the copy finished, because another member was down.
         pub to: DeviceId,
         /// Reason for the move.
-        pub purpose: Purpose,
+        pub purpose: MovePurpose,
     }
 }
 
@@ -228,7 +228,7 @@ record! {
         /// Configuration number; increases by one with each change.
         pub epoch: Epoch,
         /// The metadata incarnation that this configuration comes from, and whether a recovery accepted data loss.
-        pub origin: Origin,
+        pub origin: Provenance,
         /// The in-sync members (`I`), which together hold every acknowledged write.
         pub in_sync: Vec<DeviceId>,
         /// The joining members (`J`), which are still being filled.
@@ -264,14 +264,14 @@ record! {
         pub commit_seq: CommitSeq,
         /// Whether the device has ever restarted with a lower commit sequence than it had reported, meaning that it
         /// lost durable writes.
-        pub forgot: bool,
+        pub lost_writes: bool,
         /// Human-readable description of the device's problem, as reported by its node; empty if none.
-        pub trouble: String,
+        pub problem: String,
         /// Whether the device was last recorded as down, with no node serving it. Only the leader knows the current
         /// liveness.
-        pub silent: bool,
+        pub unresponsive: bool,
         /// Hardware details and operator settings that persist when the device registers again.
-        pub life: DeviceLife,
+        pub attributes: DeviceAttributes,
         /// Id of the node process run that opened the device.
         pub run: [u8; 16],
     }
@@ -387,7 +387,7 @@ pub struct State {
     pub(crate) exports: Map<String, super::exports::Export>,
     pub(crate) settings: Settings,
     pub(crate) usage_days: UsageDays,
-    pub(crate) offsite: super::offsite::Offsite,
+    pub(crate) backups: super::backups::BackupState,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
     /// The lock clock: total time in milliseconds during which the cluster had both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,
@@ -401,7 +401,7 @@ pub struct State {
     pub(crate) lookup: Lookup,
 }
 
-impl Code for ChecksumAlgorithm {
+impl Codec for ChecksumAlgorithm {
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(*self as u8);
     }
@@ -489,11 +489,11 @@ impl State {
     /// Returns whether `device` may delete its replica of group `id`. `last` is the epoch of the last configuration
     /// that listed the device. The replica is unnecessary if a later configuration no longer lists the device and the
     /// group has all its replicas in sync. With fewer in sync it is kept, because it may be the only one left.
-    pub fn is_unnamed(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
+    pub fn may_drop_replica(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
         };
-        let is_named = group.named().any(|named| named == device) || self.may_be_newer(id, device);
+        let is_named = group.listed_devices().any(|named| named == device) || self.may_be_newer(id, device);
         !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas)
     }
 
@@ -527,7 +527,9 @@ impl Group {
 
     /// Returns the group's replica move in progress, unless the move is required for safety.
     pub fn optional_move(&self) -> Option<&Move> {
-        self.moving.as_ref().filter(|moving| moving.purpose != Purpose::Safety)
+        self.moving
+            .as_ref()
+            .filter(|moving| moving.purpose != MovePurpose::Safety)
     }
 
     /// Returns whether `device` is an in-sync or joining member of the group.
@@ -543,7 +545,7 @@ impl Group {
 
     /// Iterates over every device that the configuration lists: in sync, joining, stale or in the rescue set. May yield
     /// duplicates.
-    pub fn named(&self) -> impl Iterator<Item = &DeviceId> {
+    pub fn listed_devices(&self) -> impl Iterator<Item = &DeviceId> {
         let lists = [&self.in_sync, &self.joining, &self.stale, &self.rescue];
         lists.into_iter().flatten()
     }

@@ -24,7 +24,7 @@ record! {
         /// Unix time in milliseconds at which the mute expires.
         pub until_ms: u64,
         /// The operator's reason for the mute, shown to other operators.
-        pub why: String,
+        pub reason: String,
         /// Name of the principal that muted the problem.
         pub by: String,
         /// Size of the problem for each affected subject (such as a node or volume) when it was muted. The mute does
@@ -41,7 +41,7 @@ record! {
         /// Duration of the mute in milliseconds.
         pub duration_ms: u64,
         /// The operator's reason for the mute, shown to other operators. Must not be empty.
-        pub why: String,
+        pub reason: String,
         /// Current size of the problem for each affected subject (such as a node or volume).
         pub extents: BTreeMap<String, u64>,
     }
@@ -76,7 +76,7 @@ impl State {
         let MuteProblem {
             key,
             duration_ms,
-            why,
+            reason: why,
             extents,
         } = command.clone();
         let refuse = |message: &str| Err(Refusal::new(Code::InvalidArgument, message));
@@ -98,12 +98,12 @@ impl State {
             key,
             Mute {
                 until_ms,
-                why,
+                reason: why,
                 by: by.to_string(),
                 extents,
             },
         );
-        self.note(Event::new(time_ms, EventKind::ProblemMuted, message));
+        self.log_event(Event::new(time_ms, EventKind::ProblemMuted, message));
         Ok(Outcome::Done)
     }
 
@@ -116,7 +116,7 @@ impl State {
         }
         self.settings.mutes.remove(&command.key);
         let message = format!("`{name}` is no longer muted: {}", command.cause);
-        self.note(Event::new(time_ms, EventKind::MuteEnded, message));
+        self.log_event(Event::new(time_ms, EventKind::MuteEnded, message));
         Ok(Outcome::Done)
     }
 }
@@ -131,7 +131,7 @@ mod tests {
         let mute = |node: usize| MuteProblem {
             key: ("node-down".into(), node.to_string()),
             duration_ms: 1000,
-            why: "known".into(),
+            reason: "known".into(),
             extents: BTreeMap::new(),
         };
         for node in 0..=MUTES_MAX {

@@ -11,12 +11,12 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId};
 use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{DeviceRegistration, RegisterNode};
-use crate::state::devices::formats;
+use crate::state::devices::incarnation_range;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Drain, Node};
+use crate::state::outage::Outage;
 use crate::state::profiles::Medium;
 use crate::state::restarts::Server;
-use crate::state::stop::Outage;
 use crate::state::{DeviceOutcome, Outcome, Refusal, State};
 
 record! {
@@ -43,7 +43,7 @@ record! {
 record! {
     /// The parts of a device's record that are preserved when the device registers again.
     #[derive(Default)]
-    pub struct DeviceLife {
+    pub struct DeviceAttributes {
         /// Hardware details of the disk. They are replicated because operators need them to locate dead disks, which
         /// send no heartbeats.
         pub hardware: Hardware,
@@ -69,7 +69,7 @@ record! {
         /// `true` to start draining the device, `false` to cancel.
         pub drain: bool,
         /// Devices that the proposer sees as unresponsive, and that therefore cannot receive the drained replicas.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -97,7 +97,7 @@ record! {
         /// Whether to proceed even if a volume would become unavailable without the node.
         pub force: bool,
         /// Devices that the proposer sees as unresponsive. The availability check treats them as down.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -126,8 +126,8 @@ impl Device {
     }
 
     pub(super) fn retire(&mut self, state: DeviceState, time_ms: u64) {
-        (self.state, self.life.draining) = (state, None);
-        self.life.gone_ms.get_or_insert(time_ms);
+        (self.state, self.attributes.draining) = (state, None);
+        self.attributes.gone_ms.get_or_insert(time_ms);
     }
 }
 
@@ -138,8 +138,8 @@ impl State {
     /// `node-not-found`.
     pub fn node(&self, id: NodeId) -> Result<&Node, Refusal> {
         self.nodes.get(&id).ok_or_else(|| {
-            let words = format!("there is no storage node with the id {id}: `cairn node list` shows those that exist");
-            Refusal::new(Code::NodeNotFound, words)
+            let text = format!("there is no storage node with the id {id}: `cairn node list` shows those that exist");
+            Refusal::new(Code::NodeNotFound, text)
         })
     }
 
@@ -149,8 +149,8 @@ impl State {
     /// `device-not-found`.
     pub fn device(&self, id: &DeviceId) -> Result<&Device, Refusal> {
         self.devices.get(id).ok_or_else(|| {
-            let words = format!("there is no device {id}: `cairn device list` shows those that exist");
-            Refusal::new(Code::DeviceNotFound, words)
+            let text = format!("there is no device {id}: `cairn device list` shows those that exist");
+            Refusal::new(Code::DeviceNotFound, text)
         })
     }
 
@@ -172,7 +172,7 @@ impl State {
         self.nodes.remove(&id);
         self.upgrade.reserved.remove(&Server::Node(id));
         let message = format!("storage node `{name}` was removed, with its devices");
-        self.note_node(Event::new(time_ms, EventKind::NodeRemoved, message), id);
+        self.log_node_event(Event::new(time_ms, EventKind::NodeRemoved, message), id);
         Ok(Outcome::Done)
     }
 
@@ -187,13 +187,13 @@ impl State {
         let going = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
         let copies = going.flat_map(|(other, _)| self.replicas_on_device(*other));
         check_empty(copies.count(), &format!("device drain {}", id.uuid))?;
-        self.devices.change_range(formats(id.uuid), |other, device| {
+        self.devices.change_range(incarnation_range(id.uuid), |other, device| {
             if goes(other, device) {
                 device.retire(DeviceState::Removed, time_ms);
             }
         });
-        let message = format!("{} was removed", self.device_message(&id));
-        self.note_device(Event::new(time_ms, EventKind::DeviceRemoved, message), id);
+        let message = format!("{} was removed", self.describe_device(&id));
+        self.log_device_event(Event::new(time_ms, EventKind::DeviceRemoved, message), id);
         Ok(Outcome::Done)
     }
 
@@ -206,16 +206,16 @@ impl State {
 
     /// Refuses every device of a node that has only removed devices. The node is not registered, because its record
     /// would raise an alert again.
-    pub(super) fn turn_away(&self, command: &RegisterNode) -> Outcome {
+    pub(super) fn refuse_removed_node(&self, command: &RegisterNode) -> Outcome {
         let refuse = |device: &DeviceRegistration| {
-            let words = format!(
+            let text = format!(
                 "an operator has removed device {}: stop this node, or give it a blank device",
                 device.id
             );
             DeviceOutcome {
                 id: device.id,
-                refusal: Some(Refusal::new(Code::DeviceSuperseded, words)),
-                forgot: false,
+                refusal: Some(Refusal::new(Code::DeviceSuperseded, text)),
+                lost_writes: false,
             }
         };
         Outcome::Registered {
@@ -237,12 +237,12 @@ impl State {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
-        let words = format!(
+        let text = format!(
             "volume `{}`{others} would stop without it: wait until the other nodes are back and out of maintenance, \
              drain this one, or say --force",
             self.volumes[first].name
         );
-        Err(Refusal::new(Code::WouldStop, words))
+        Err(Refusal::new(Code::WouldStop, text))
     }
 
     pub(super) fn set_maintenance(&mut self, time_ms: u64, command: &SetMaintenance) -> Result<Outcome, Refusal> {
@@ -254,8 +254,8 @@ impl State {
         }
         if command.duration_ms > MAINTENANCE_MS_MAX {
             let days = MAINTENANCE_MS_MAX / 86_400_000;
-            let words = format!("maintenance lasts at most {days} days: drain a node that stays away for longer");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            let text = format!("maintenance lasts at most {days} days: drain a node that stays away for longer");
+            return Err(Refusal::new(Code::InvalidArgument, text));
         }
         // The leader's check before proposing is not enough:
         //
@@ -263,8 +263,8 @@ impl State {
         // 2. Both requests pass that check.
         // 3. Both nodes stop, and so do the volumes with replicas on both.
         if !command.force {
-            let silent: BTreeSet<&DeviceId> = command.silent.iter().collect();
-            self.check_may_stop(id, |_, device| !silent.contains(device))?;
+            let unresponsive: BTreeSet<&DeviceId> = command.unresponsive.iter().collect();
+            self.check_may_stop(id, |_, device| !unresponsive.contains(device))?;
         }
         let node = self.nodes.get_mut(&id).expect("it was just there");
         node.maintenance_until_ms = Some(time_ms.saturating_add(command.duration_ms));
@@ -272,7 +272,7 @@ impl State {
             "storage node `{name}` is in maintenance for {} s",
             command.duration_ms / 1000
         );
-        self.note_node(Event::new(time_ms, EventKind::MaintenanceBegan, message), id);
+        self.log_node_event(Event::new(time_ms, EventKind::MaintenanceBegan, message), id);
         Ok(Outcome::Done)
     }
 
@@ -282,8 +282,8 @@ impl State {
             && node.maintenance_until_ms.take().is_some()
         {
             let message = format!("the maintenance of storage node `{}` has ended", node.name);
-            self.note_node(
-                Event::new(time_ms, EventKind::MaintenanceEnded, message).because(cause),
+            self.log_node_event(
+                Event::new(time_ms, EventKind::MaintenanceEnded, message).with_cause(cause),
                 id,
             );
         }
@@ -301,7 +301,7 @@ impl State {
         let is_over = |node: &Node| node.maintenance_until_ms.is_some_and(|until| until <= now_ms);
         let is_old = |device: &Device| {
             device
-                .life
+                .attributes
                 .gone_ms
                 .is_some_and(|gone| now_ms.saturating_sub(gone) >= GONE_KEPT_MS)
         };
@@ -330,7 +330,7 @@ impl State {
     pub(super) fn note_hardware(&mut self, command: &NoteHardware) -> Result<Outcome, Refusal> {
         for (id, hardware) in &command.devices {
             if let Some(device) = self.devices.get_mut(id) {
-                device.life.hardware.clone_from(hardware);
+                device.attributes.hardware.clone_from(hardware);
             }
         }
         Ok(Outcome::Done)
@@ -341,8 +341,8 @@ fn check_empty(copies: usize, drain: &str) -> Result<(), Refusal> {
     if copies == 0 {
         return Ok(());
     }
-    let words = format!(
+    let text = format!(
         "it still has replicas ({copies}): run `cairn {drain}`, and wait until `cairn status` says that it holds nothing"
     );
-    Err(Refusal::new(Code::HoldsReplicas, words))
+    Err(Refusal::new(Code::HoldsReplicas, text))
 }

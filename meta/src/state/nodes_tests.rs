@@ -5,7 +5,7 @@ use cairn_proto::ids::*;
 
 use super::command::*;
 use super::model::*;
-use super::stop::Outage;
+use super::outage::Outage;
 use super::tests::{Fixture, GIB, create, device, node, registration};
 use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};
 
@@ -30,7 +30,7 @@ fn maintenance(node: u64, duration_ms: u64) -> SetMaintenance {
         node: NodeId(node),
         duration_ms,
         force: false,
-        silent: vec![],
+        unresponsive: vec![],
     }
 }
 
@@ -77,7 +77,7 @@ fn maintenance_is_refused_if_a_volume_would_stop() {
     let mut fixture = fixture();
     assert_eq!(
         fixture.refused(SetMaintenance {
-            silent: vec![device(2)],
+            unresponsive: vec![device(2)],
             ..maintenance(1, 100)
         }),
         Code::WouldStop
@@ -145,7 +145,7 @@ fn a_device_is_not_drained_without_another_place() {
     let drain = |silent| DrainDevice {
         device: device(1),
         drain: true,
-        silent,
+        unresponsive: silent,
     };
     assert_eq!(
         fixture.refused(drain(vec![device(4), device(5)])),

@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use cairn_proto::codec::{DecodeError, Reader};
 
 use crate::limits::{PART_BYTES, PART_BYTES_MAX};
-use crate::state::codec::Code;
+use crate::state::codec::Codec;
 use crate::state::map::Map;
 use crate::state::snapshot::{STATE_FORMAT, StateError};
 
@@ -29,7 +29,7 @@ impl<'a> PartWriter<'a> {
         })
     }
 
-    pub(crate) fn record(&mut self, record: &impl Code) -> io::Result<()> {
+    pub(crate) fn record(&mut self, record: &impl Codec) -> io::Result<()> {
         if self.part.len() >= PART_BYTES {
             self.end_part()?;
         }
@@ -37,7 +37,7 @@ impl<'a> PartWriter<'a> {
         Ok(())
     }
 
-    pub(crate) fn map<K: Code + Ord + Clone, V: Code + Clone>(&mut self, map: &Map<K, V>) -> io::Result<()> {
+    pub(crate) fn map<K: Codec + Ord + Clone, V: Codec + Clone>(&mut self, map: &Map<K, V>) -> io::Result<()> {
         self.record(&(map.len() as u64))?;
         map.iter()
             .try_for_each(|(key, value)| self.record(key).and_then(|()| self.record(value)))
@@ -90,7 +90,7 @@ impl<'a> PartReader<'a> {
         }
     }
 
-    pub(crate) fn record<T: Code>(&mut self) -> Result<T, StateError> {
+    pub(crate) fn record<T: Codec>(&mut self) -> Result<T, StateError> {
         if self.unread == 0 {
             self.next_part()?;
         }
@@ -100,7 +100,7 @@ impl<'a> PartReader<'a> {
         Ok(record)
     }
 
-    pub(crate) fn map<K: Code + Ord + Clone, V: Code + Clone>(&mut self) -> Result<Map<K, V>, StateError> {
+    pub(crate) fn map<K: Codec + Ord + Clone, V: Codec + Clone>(&mut self) -> Result<Map<K, V>, StateError> {
         let mut map = Map::default();
         let mut last = None;
         for _ in 0..self.record::<u64>()? {

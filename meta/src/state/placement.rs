@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
-pub(crate) use rule::{Obstacle, Obstacles, Rule};
+pub(crate) use rule::{Obstacle, Obstacles, PlacementRule};
 pub(crate) use site::Site;
-pub(crate) use spares::{Spares, Vacancy, is_apart};
+pub(crate) use spares::{SpareSelector, Vacancy, is_apart};
 
 use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;
@@ -26,7 +26,7 @@ use crate::state::profiles::Medium;
 use crate::state::space::Fullness;
 
 /// The devices chosen for a new group. Both lists are sorted.
-pub(super) struct Placed {
+pub(super) struct GroupPlacement {
     /// Working devices that start out in sync; at least a write quorum.
     pub(super) in_sync: Vec<DeviceId>,
     /// Unavailable devices, used as placeholders for the replicas that cannot be placed now.
@@ -60,7 +60,7 @@ impl Candidate<'_> {
 
 /// Chooses the devices for new groups of one volume, from a sample of the cluster's devices.
 pub(super) struct Placer<'a> {
-    pub(super) rule: Rule<'a>,
+    pub(super) rule: PlacementRule<'a>,
     state: &'a State,
     /// Id of the volume being grown; `None` for a new volume.
     id: Option<VolumeId>,
@@ -70,7 +70,7 @@ pub(super) struct Placer<'a> {
     short_of_floor: Option<(u64, DeviceId)>,
     replicas: u8,
     write_quorum: u8,
-    silent: BTreeSet<&'a DeviceId>,
+    unresponsive: BTreeSet<&'a DeviceId>,
     /// The sampled devices, plus the members of the existing replica sets that were considered.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
     /// Replica sets created by this placement, which no existing group uses.
@@ -83,7 +83,7 @@ pub(super) struct Placer<'a> {
 
 /// Cost of using a replica set. Lower is better; fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
-struct Burden {
+struct PlacementCost {
     absent: usize,
     nearly_full: usize,
     load: u128,
@@ -97,18 +97,18 @@ impl<'a> Placer<'a> {
         id: Option<VolumeId>,
         volume: &Volume,
         medium: Option<Medium>,
-        silent: &'a [DeviceId],
+        unresponsive: &'a [DeviceId],
     ) -> Placer<'a> {
         let on = |medium| {
             let mut placer = Placer {
-                rule: Rule::on(state, volume, medium),
+                rule: PlacementRule::on(state, volume, medium),
                 state,
                 id,
                 floor_iops: volume.qos.floor(),
                 short_of_floor: None,
                 replicas: volume.replicas,
                 write_quorum: volume.write_quorum,
-                silent: silent.iter().collect(),
+                unresponsive: unresponsive.iter().collect(),
                 candidates: BTreeMap::new(),
                 new_sets: BTreeSet::new(),
                 obstacles: Obstacles::default(),
@@ -133,7 +133,7 @@ impl<'a> Placer<'a> {
     }
 
     /// Chooses the devices for each group of `volume`, starting at group index `first`.
-    pub(super) fn place_from(mut self, volume: &Volume, first: u8) -> Result<Vec<Placed>, Refusal> {
+    pub(super) fn place_from(mut self, volume: &Volume, first: u8) -> Result<Vec<GroupPlacement>, Refusal> {
         let sizes = (first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index)));
         sizes
             .map(|bytes| self.place(bytes).ok_or_else(|| self.not_enough(&volume.name)))
@@ -148,7 +148,7 @@ impl<'a> Placer<'a> {
         let mut domains = BTreeSet::new();
         let all = devices_from_random(self.state, self.state.last_volume, self.state.last_event);
         for (id, device) in all.filter(|(_, device)| device.is_in_use()) {
-            let verdict = self.judge(id, device);
+            let verdict = self.evaluate(id, device);
             let Some(candidate) = self.obstacles.count(verdict) else {
                 continue;
             };
@@ -163,9 +163,9 @@ impl<'a> Placer<'a> {
         }
     }
 
-    fn judge(&mut self, id: &DeviceId, device: &'a Device) -> Result<Candidate<'a>, Obstacle> {
+    fn evaluate(&mut self, id: &DeviceId, device: &'a Device) -> Result<Candidate<'a>, Obstacle> {
         let site = self.rule.admit(self.state, id, device)?;
-        let duties = self.state.duties(id);
+        let duties = self.state.device_entry(id);
         self.domains.insert(site.domain(self.rule.spread));
         Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
         let promised_bytes = self.state.promised_bytes(id);
@@ -178,7 +178,9 @@ impl<'a> Placer<'a> {
             id: *id,
             site,
             // A node in maintenance may stop at any moment.
-            absent: self.silent.contains(id) || device.state == DeviceState::Failed || self.state.is_in_maintenance(id),
+            absent: self.unresponsive.contains(id)
+                || device.state == DeviceState::Failed
+                || self.state.is_in_maintenance(id),
             device,
             promised_bytes,
             load: load(device, promised_bytes),
@@ -188,13 +190,13 @@ impl<'a> Placer<'a> {
 
     fn candidate(&mut self, id: &DeviceId) -> Option<&mut Candidate<'a>> {
         if !self.candidates.contains_key(id) {
-            let candidate = self.judge(id, self.state.devices.get(id)?).ok()?;
+            let candidate = self.evaluate(id, self.state.devices.get(id)?).ok()?;
             self.candidates.insert(*id, candidate);
         }
         self.candidates.get_mut(id)
     }
 
-    fn place(&mut self, group_bytes: u64) -> Option<Placed> {
+    fn place(&mut self, group_bytes: u64) -> Option<GroupPlacement> {
         let fresh = self.fresh_set()?;
         let set = self.existing_set(&fresh).unwrap_or(fresh);
         for device in &set {
@@ -204,7 +206,7 @@ impl<'a> Placer<'a> {
         if !self.candidates[&set[0]].copysets.contains_key(&set) {
             self.new_sets.insert(set);
         }
-        (in_sync.len() >= self.write_quorum.into()).then_some(Placed { in_sync, stale })
+        (in_sync.len() >= self.write_quorum.into()).then_some(GroupPlacement { in_sync, stale })
     }
 
     /// Builds a replica set greedily. The first device is the least loaded. Each further one is the farthest from those
@@ -243,13 +245,10 @@ impl<'a> Placer<'a> {
             return None;
         }
         let sets: Vec<Vec<DeviceId>> = fresh.iter().flat_map(|device| self.sets_of(device)).cloned().collect();
-        let (best, set) = sets
-            .into_iter()
-            .filter_map(|set| Some((self.burden(&set)?, set)))
-            .min()?;
-        let bound = Burden {
+        let (best, set) = sets.into_iter().filter_map(|set| Some((self.cost(&set)?, set))).min()?;
+        let bound = PlacementCost {
             load: u128::MAX,
-            ..self.burden(fresh)?
+            ..self.cost(fresh)?
         };
         (best <= bound).then_some(set)
     }
@@ -262,9 +261,9 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns the cost of using the replica set `set`, or `None` if the volume cannot use it.
-    fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
+    fn cost(&mut self, set: &[DeviceId]) -> Option<PlacementCost> {
         let spread = self.rule.spread;
-        let mut burden = Burden::default();
+        let mut burden = PlacementCost::default();
         let mut taken = Vec::new();
         for device in set {
             let candidate = self
@@ -300,13 +299,13 @@ impl<'a> Placer<'a> {
                     .state
                     .floor_refusal(name, self.floor_iops, device, self.state.floors_on(device));
             }
-            let words = format!(
+            let message = format!(
                 "a volume with {replicas} replicas needs {replicas} {rule}, and {all} have room ({obstacles}): add \
                  devices, or delete what is not needed"
             );
-            return Refusal::new(Code::NoSpace, words);
+            return Refusal::new(Code::NoSpace, message);
         }
-        let words = match all < replicas.into() {
+        let message = match all < replicas.into() {
             true => format!(
                 "a volume with {replicas} replicas needs {replicas} {rule}, and there are {all} ({obstacles}): add or \
                  start storage nodes, or ask for fewer replicas{}",
@@ -323,7 +322,7 @@ impl<'a> Placer<'a> {
                 all - present
             ),
         };
-        Refusal::new(Code::NotEnoughDevices, words)
+        Refusal::new(Code::NotEnoughDevices, message)
     }
 }
 

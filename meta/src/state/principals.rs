@@ -10,7 +10,7 @@ use crate::limits::{
     TEXT_BYTES_MAX,
 };
 use crate::state::codec::record;
-use crate::state::devices::formats;
+use crate::state::devices::incarnation_range;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, State};
 use crate::state::{Outcome, Refusal, is_name};
@@ -18,7 +18,7 @@ use crate::state::{Outcome, Refusal, is_name};
 record! {
     /// The roles and scope of a principal. Immutable: `--replace` creates a new principal instead.
     #[derive(Default)]
-    pub struct Profile {
+    pub struct PrincipalProfile {
         /// Roles granted to the principal.
         pub roles: Roles,
         /// Tenants that the principal is restricted to. Empty means all tenants.
@@ -34,7 +34,7 @@ record! {
     /// Record of a principal: a host, person or tool that has a credential for the cluster.
     pub struct Principal {
         /// The principal's roles and scope.
-        pub profile: Profile,
+        pub profile: PrincipalProfile,
         /// Fingerprint of the principal's newest key.
         pub key: Fingerprint,
         /// Fingerprint of the previous key, which stays valid until the key rotation is finished.
@@ -56,7 +56,7 @@ record! {
         /// Fingerprint of the principal's key.
         pub key: Fingerprint,
         /// The principal's roles and scope.
-        pub profile: Profile,
+        pub profile: PrincipalProfile,
         /// Lifetime of the principal in milliseconds; `None` means that it never expires.
         pub lifetime_ms: Option<u64>,
         /// Whether to replace an existing principal of the same name, revoking its keys.
@@ -64,7 +64,7 @@ record! {
         /// Whether to replace a node's principal even if that makes a volume unavailable.
         pub force: bool,
         /// Devices that the proposer considers dead, for the availability check.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -109,7 +109,7 @@ record! {
         /// Whether to proceed even if a volume becomes unavailable without the principal's devices.
         pub force: bool,
         /// Devices that the proposer considers dead, for the availability check.
-        pub silent: Vec<DeviceId>,
+        pub unresponsive: Vec<DeviceId>,
     }
 }
 
@@ -157,13 +157,13 @@ impl State {
     pub fn principal(&self, name: &str) -> Result<&Principal, Refusal> {
         check_name(name, "credential", PRINCIPAL_NAME_BYTES_MAX)?;
         self.principals.get(name).ok_or_else(|| {
-            let words = format!("there is no credential `{name}`: `cairn access list` shows those that exist");
-            Refusal::new(Code::PrincipalNotFound, words)
+            let text = format!("there is no credential `{name}`: `cairn access list` shows those that exist");
+            Refusal::new(Code::PrincipalNotFound, text)
         })
     }
 
     /// Returns whether the principal that served `device` has been revoked.
-    pub fn is_shut_out(&self, device: &Device) -> bool {
+    pub fn is_device_revoked(&self, device: &Device) -> bool {
         !device.principal.is_empty() && !self.principals.contains_key(&device.principal)
     }
 
@@ -176,20 +176,20 @@ impl State {
                 return Ok(Outcome::Principal(known.clone()));
             }
             Some(_) if !command.replace => {
-                let words = format!(
+                let text = format!(
                     "there is a credential `{name}` already: `cairn access rotate {name}` renews it, and --replace \
                      revokes it at once"
                 );
-                return Err(Refusal::new(Code::NameTaken, words));
+                return Err(Refusal::new(Code::NameTaken, text));
             }
             None if self.principals.len() >= PRINCIPALS_MAX => {
-                let words = format!("the cluster has {PRINCIPALS_MAX} credentials, which is the limit: revoke some");
-                return Err(Refusal::new(Code::TooMany, words));
+                let text = format!("the cluster has {PRINCIPALS_MAX} credentials, which is the limit: revoke some");
+                return Err(Refusal::new(Code::TooMany, text));
             }
             _ => self.check_new_key(*key)?,
         }
         if self.principals.contains_key(name) {
-            self.shut_out(time_ms, name, command.force, &command.silent)?;
+            self.revoke_and_remove(time_ms, name, command.force, &command.unresponsive)?;
         }
         let principal = Principal {
             profile: profile.clone(),
@@ -202,7 +202,7 @@ impl State {
         self.principals.insert(name.clone(), principal.clone());
         self.note_refreshed(*key);
         let message = format!("credential `{name}` ({key}) was created with role {}", profile.roles);
-        self.note(Event::new(time_ms, EventKind::PrincipalCreated, message));
+        self.log_event(Event::new(time_ms, EventKind::PrincipalCreated, message));
         Ok(Outcome::Principal(principal))
     }
 
@@ -245,7 +245,7 @@ impl State {
         self.principals.insert(name.clone(), principal.clone());
         self.note_refreshed(*key);
         let message = format!("credential `{name}` has the new key {key}");
-        self.note(Event::new(time_ms, EventKind::PrincipalRotated, message));
+        self.log_event(Event::new(time_ms, EventKind::PrincipalRotated, message));
         Ok(Outcome::Principal(principal))
     }
 
@@ -264,27 +264,27 @@ impl State {
             self.revoked.push(old);
             self.principals.insert(name.clone(), principal.clone());
             let message = format!("the old key {old} of credential `{name}` was revoked");
-            self.note(Event::new(time_ms, EventKind::RotationFinished, message));
+            self.log_event(Event::new(time_ms, EventKind::RotationFinished, message));
         }
         Ok(Outcome::Principal(principal))
     }
 
     pub(super) fn revoke_principal(&mut self, time_ms: u64, command: &RevokePrincipal) -> Result<Outcome, Refusal> {
         let name = &command.name;
-        let principal = self.shut_out(time_ms, name, command.force, &command.silent)?;
+        let principal = self.revoke_and_remove(time_ms, name, command.force, &command.unresponsive)?;
         let mut failed = Vec::new();
         let cause = format!("credential `{name}` was revoked");
         for id in Vec::from_iter(self.lookup().devices_by_principal.of(name).copied()) {
             let device = self.devices.get_mut(&id).expect("it was just found");
             if device.state == DeviceState::Active {
-                (device.state, device.trouble) = (DeviceState::Failed, cause.clone());
+                (device.state, device.problem) = (DeviceState::Failed, cause.clone());
                 failed.push(id);
             }
         }
         for id in failed {
-            let message = format!("{} counts as failed", self.device_message(&id));
-            self.note_device(
-                Event::new(time_ms, EventKind::DeviceFailed, message).because(&cause),
+            let message = format!("{} counts as failed", self.describe_device(&id));
+            self.log_device_event(
+                Event::new(time_ms, EventKind::DeviceFailed, message).with_cause(&cause),
                 id,
             );
         }
@@ -298,11 +298,17 @@ impl State {
     /// 1. A hypervisor is revoked.
     /// 2. A node restarts while the metadata service is down, and so has no revocation list.
     /// 3. The hypervisor writes to that node again.
-    fn shut_out(&mut self, time_ms: u64, name: &str, force: bool, silent: &[DeviceId]) -> Result<Principal, Refusal> {
+    fn revoke_and_remove(
+        &mut self,
+        time_ms: u64,
+        name: &str,
+        force: bool,
+        unresponsive: &[DeviceId],
+    ) -> Result<Principal, Refusal> {
         let principal = self.principal(name)?.clone();
         self.check_room_to_revoke(principal.keys().count())?;
         if !force {
-            self.check_dispensable(name, silent)?;
+            self.check_dispensable(name, unresponsive)?;
         }
         self.revoked.extend(principal.keys());
         self.remove_principal(time_ms, name, principal.key);
@@ -324,15 +330,16 @@ impl State {
             (volume.holder, volume.replicas_equal, volume.holder_revoked) = (None, false, true);
         }
         let message = format!("credential `{name}` ({key}) was revoked; volumes that it held: {held}");
-        self.note(Event::new(time_ms, EventKind::PrincipalRevoked, message));
+        self.log_event(Event::new(time_ms, EventKind::PrincipalRevoked, message));
     }
 
     /// Fails if some group could not acknowledge writes without the devices of principal `name`.
-    fn check_dispensable(&self, name: &str, silent: &[DeviceId]) -> Result<(), Refusal> {
-        let silent = std::collections::BTreeSet::from_iter(silent);
+    fn check_dispensable(&self, name: &str, unresponsive: &[DeviceId]) -> Result<(), Refusal> {
+        let unresponsive = std::collections::BTreeSet::from_iter(unresponsive);
         let is_theirs = |id: &DeviceId| self.devices[id].principal == name;
-        let stays =
-            |id: &&DeviceId| !is_theirs(id) && self.devices[*id].state == DeviceState::Active && !silent.contains(id);
+        let stays = |id: &&DeviceId| {
+            !is_theirs(id) && self.devices[*id].state == DeviceState::Active && !unresponsive.contains(id)
+        };
         let devices = self.lookup().devices_by_principal.of(name);
         let groups = self.resolve(devices.flat_map(|device| self.groups_on(device)));
         for (_, volume, group) in groups.filter(|(_, _, group)| group.in_sync.iter().any(is_theirs)) {
@@ -342,11 +349,11 @@ impl State {
                 volume.write_quorum
             };
             if group.in_sync.iter().filter(stays).count() < usize::from(needed) {
-                let words = format!(
+                let text = format!(
                     "volume `{}` would stop without the devices of `{name}`: drain their node first, or say --force",
                     volume.name
                 );
-                return Err(Refusal::new(Code::NotEnoughDevices, words));
+                return Err(Refusal::new(Code::NotEnoughDevices, text));
             }
         }
         Ok(())
@@ -355,18 +362,18 @@ impl State {
     pub(super) fn assign_device(&mut self, time_ms: u64, command: &AssignDevice) -> Result<Outcome, Refusal> {
         let AssignDevice { device: uuid, name } = command;
         if !self.principal(name)?.profile.roles.has(Role::Node) {
-            let words = format!("`{name}` does not have role node: name the credential of the device's new host");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            let text = format!("`{name}` does not have role node: name the credential of the device's new host");
+            return Err(Refusal::new(Code::InvalidArgument, text));
         }
         let mut last = None;
-        self.devices.change_range(formats(*uuid), |id, device| {
+        self.devices.change_range(incarnation_range(*uuid), |id, device| {
             device.principal.clone_from(name);
             last = Some(*id);
         });
-        let words = format!("there is no device {uuid}: `cairn node show` lists the devices of a node");
-        let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, words))?;
-        let message = format!("{} was assigned to `{name}`", self.device_message(&id));
-        self.note_device(Event::new(time_ms, EventKind::DeviceAssigned, message), id);
+        let text = format!("there is no device {uuid}: `cairn node show` lists the devices of a node");
+        let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, text))?;
+        let message = format!("{} was assigned to `{name}`", self.describe_device(&id));
+        self.log_device_event(Event::new(time_ms, EventKind::DeviceAssigned, message), id);
         Ok(Outcome::Done)
     }
 
@@ -384,12 +391,12 @@ impl State {
         if self.revoked.len() + keys <= REVOKED_KEYS_MAX {
             return Ok(());
         }
-        let words = format!(
+        let text = format!(
             "the list of revoked keys has {} of {REVOKED_KEYS_MAX} entries, and the last {REVOCATIONS_RESERVED} are \
              kept for `cairn access revoke`: `cairn access rotate-root` empties the list",
             self.revoked.len()
         );
-        Err(Refusal::new(Code::TooMany, words))
+        Err(Refusal::new(Code::TooMany, text))
     }
 }
 
@@ -398,22 +405,22 @@ pub(super) fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(),
     if is_name(name, bytes_max) {
         return Ok(());
     }
-    let words = format!(
+    let text = format!(
         "`{}` can't name a {what}: use 1 to {bytes_max} letters, digits, `-`, `_`, `.`, and begin with \
          a letter or a digit",
         name.escape_debug().take(40).collect::<String>()
     );
-    Err(Refusal::new(Code::InvalidName, words))
+    Err(Refusal::new(Code::InvalidName, text))
 }
 
-fn check_profile(profile: &Profile, lifetime_ms: Option<u64>) -> Result<(), Refusal> {
-    let Profile {
+fn check_profile(profile: &PrincipalProfile, lifetime_ms: Option<u64>) -> Result<(), Refusal> {
+    let PrincipalProfile {
         roles,
         tenants,
         volumes,
         hosts,
     } = profile;
-    let refuse = |words: &str| Err(Refusal::new(Code::InvalidArgument, words));
+    let refuse = |text: &str| Err(Refusal::new(Code::InvalidArgument, text));
     let has_any = |wanted: &[Role]| wanted.iter().any(|role| roles.has(*role));
     let is_host = |host: &String| is_name(host, TEXT_BYTES_MAX) || host.parse::<std::net::IpAddr>().is_ok();
     if !has_any(&Role::ALL) {

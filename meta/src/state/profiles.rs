@@ -23,7 +23,7 @@ use super::codec::{numbered, record};
 use super::events::{Event, EventKind};
 use super::labels::{Edits, check_labels, edited};
 use super::model::{Device, Spread, State, Volume};
-use super::placement::{Obstacles, Rule};
+use super::placement::{Obstacles, PlacementRule};
 use super::principals::check_name;
 use super::qos::check_qos;
 use super::volumes::check_copies;
@@ -59,7 +59,7 @@ impl Medium {
     }
 
     /// Parses a user-facing medium name. Returns `None` if it is unknown.
-    pub fn named(name: &str) -> Option<Medium> {
+    pub fn from_name(name: &str) -> Option<Medium> {
         Medium::ALL.into_iter().find(|medium| medium.as_str() == name)
     }
 }
@@ -124,13 +124,15 @@ impl Device {
     /// Returns the device's storage medium: the operator's override, or else the one that its node detected. `None`
     /// until the node's first heartbeats.
     pub fn medium(&self) -> Option<Medium> {
-        self.life.medium.or_else(|| Medium::named(&self.life.hardware.medium))
+        self.attributes
+            .medium
+            .or_else(|| Medium::from_name(&self.attributes.hardware.medium))
     }
 
     /// Returns the percentage of the device's capacity that placement and balancing take into account. A device with
     /// weight 0 gets no new replicas.
     pub fn weight(&self) -> u32 {
-        self.life.weight.unwrap_or(WEIGHT_MAX)
+        self.attributes.weight.unwrap_or(WEIGHT_MAX)
     }
 
     /// Returns the device's capacity in bytes scaled by its weight; at least 1.
@@ -147,8 +149,8 @@ impl State {
     pub fn profile(&self, name: &str) -> Result<&Profile, Refusal> {
         self.settings.profiles.get(name).ok_or_else(|| {
             let name = String::from_iter(name.escape_debug().take(PROFILE_NAME_BYTES_MAX));
-            let words = format!("there is no profile `{name}`: `cairn profile list` shows those that exist");
-            Refusal::new(Code::ProfileNotFound, words)
+            let text = format!("there is no profile `{name}`: `cairn profile list` shows those that exist");
+            Refusal::new(Code::ProfileNotFound, text)
         })
     }
 
@@ -164,7 +166,9 @@ impl State {
         let profile = self.settings.profiles.get(&self.volumes.get(&id)?.profile);
         profile.and_then(|profile| profile.medium).or_else(|| {
             let (_, first) = self.groups_of(id).next()?;
-            let members = first.named().filter(|device| !first.rebuilding.contains(device));
+            let members = first
+                .listed_devices()
+                .filter(|device| !first.rebuilding.contains(device));
             let media = Vec::from_iter(members.filter_map(|device| self.devices.get(device)?.medium()));
             let has_majority =
                 |medium: &Medium| media.iter().filter(|other| *other == medium).count() * 2 > media.len();
@@ -213,8 +217,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         if old.is_none() && self.settings.profiles.len() >= PROFILES_MAX {
-            let words = format!("the cluster has {PROFILES_MAX} profiles, and that is the limit: delete one");
-            return Err(Refusal::new(Code::TooMany, words));
+            let text = format!("the cluster has {PROFILES_MAX} profiles, and that is the limit: delete one");
+            return Err(Refusal::new(Code::TooMany, text));
         }
         let replicas = self
             .profile_counts(name)
@@ -227,22 +231,22 @@ impl State {
             true => insert(self),
             false => self.change_defaults(|volume| volume.profile == *name, insert)?,
         }
-        self.note(Event::new(time_ms, EventKind::ProfileChanged, message));
+        self.log_event(Event::new(time_ms, EventKind::ProfileChanged, message));
         Ok(Outcome::Done)
     }
 
     fn delete_profile(&mut self, time_ms: u64, name: &str) -> Result<Outcome, Refusal> {
         self.profile(name)?;
         if let count @ 1.. = self.volumes_in_profile(name) {
-            let words = format!(
+            let text = format!(
                 "volumes have profile `{name}` ({count}, the trash included): run `cairn volume set NAME --no-profile` \
                  for each, or delete and purge them"
             );
-            return Err(Refusal::new(Code::ProfileInUse, words));
+            return Err(Refusal::new(Code::ProfileInUse, text));
         }
         self.settings.profiles.remove(name);
         let message = format!("profile `{name}` was deleted");
-        self.note(Event::new(time_ms, EventKind::ProfileChanged, message));
+        self.log_event(Event::new(time_ms, EventKind::ProfileChanged, message));
         Ok(Outcome::Done)
     }
 
@@ -252,12 +256,12 @@ impl State {
         if !name.is_empty() {
             let profile = self.profile(name)?;
             if (profile.replicas, profile.write_quorum) != (volume.replicas, volume.write_quorum) {
-                let words = format!(
+                let text = format!(
                     "profile `{name}` has {} replicas and a write quorum of {}, and a volume keeps its {} and {}: run \
                      `cairn volume copy {} NEW --profile {name}`",
                     profile.replicas, profile.write_quorum, volume.replicas, volume.write_quorum, volume.name
                 );
-                return Err(Refusal::new(Code::InvalidArgument, words));
+                return Err(Refusal::new(Code::InvalidArgument, text));
             }
             self.check_fit(name, profile, profile.medium.or(self.medium_of(id)), volume.replicas)?;
             volume.spread = profile.spread;
@@ -270,7 +274,7 @@ impl State {
     /// Checks that devices of a single medium match the profile in at least `replicas` failure domains. Devices that
     /// are currently down or full count too.
     fn check_fit(&self, name: &str, profile: &Profile, medium: Option<Medium>, replicas: u8) -> Result<(), Refusal> {
-        let rule = Rule::of_profile(profile, medium);
+        let rule = PlacementRule::of_profile(profile, medium);
         let mut obstacles = Obstacles::default();
         let mut most = 0;
         let mut domains: BTreeMap<Option<Medium>, BTreeSet<_>> = BTreeMap::new();
@@ -284,11 +288,11 @@ impl State {
                 return Ok(());
             }
         }
-        let words = format!(
+        let text = format!(
             "profile `{name}` needs {replicas} {rule}, and there are {most} ({obstacles}): add devices, or see \
              `cairn node set --help` and `cairn device set --help`"
         );
-        Err(Refusal::new(Code::NotEnoughDevices, words))
+        Err(Refusal::new(Code::NotEnoughDevices, text))
     }
 
     pub(super) fn update_device(&mut self, time_ms: u64, command: &UpdateDevice) -> Result<Outcome, Refusal> {
@@ -297,21 +301,21 @@ impl State {
             .device(&id)
             .map(|device| (device.weight(), device.medium(), device.iops()))?;
         if let Some(weight) = command.weight.filter(|weight| *weight > WEIGHT_MAX) {
-            let words = format!("a device can't have the weight {weight}: give 0 to {WEIGHT_MAX}");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            let text = format!("a device can't have the weight {weight}: give 0 to {WEIGHT_MAX}");
+            return Err(Refusal::new(Code::InvalidArgument, text));
         }
         let device = self.devices.get_mut(&id).expect("it was just there");
-        device.life.weight = command.weight.or(device.life.weight);
-        device.life.medium = command.medium.unwrap_or(device.life.medium);
-        device.life.iops = command.iops.unwrap_or(device.life.iops);
+        device.attributes.weight = command.weight.or(device.attributes.weight);
+        device.attributes.medium = command.medium.unwrap_or(device.attributes.medium);
+        device.attributes.iops = command.iops.unwrap_or(device.attributes.iops);
         let weight = device.weight();
         let medium = device.medium();
         let iops = device.iops();
         if (weight, medium, iops) != before {
-            let device = self.device_message(&id);
+            let device = self.describe_device(&id);
             let medium = medium.map_or("unknown", Medium::as_str);
             let message = format!("{device} has the weight {weight}, the medium {medium} and {iops} IOPS now");
-            self.note_device(Event::new(time_ms, EventKind::DeviceSet, message), id);
+            self.log_device_event(Event::new(time_ms, EventKind::DeviceSet, message), id);
         }
         Ok(Outcome::Done)
     }
@@ -323,7 +327,7 @@ impl State {
         if labels != node.labels {
             let message = format!("storage node `{}` has other labels now", node.name);
             self.nodes.get_mut(&command.node).expect("it was just there").labels = labels;
-            self.note_node(Event::new(time_ms, EventKind::NodeSet, message), command.node);
+            self.log_node_event(Event::new(time_ms, EventKind::NodeSet, message), command.node);
         }
         Ok(Outcome::Done)
     }

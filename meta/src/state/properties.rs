@@ -19,10 +19,10 @@ fn any_devices() -> impl Strategy<Value = Vec<DeviceId>> {
     proptest::collection::vec(any_device(), 0..5)
 }
 
-fn any_selector() -> impl Strategy<Value = Selector> {
+fn any_selector() -> impl Strategy<Value = VolumeRef> {
     prop_oneof![
-        (0..6u64).prop_map(|id| Selector::Id(VolumeId(id))),
-        "[a-c]".prop_map(Selector::Name)
+        (0..6u64).prop_map(|id| VolumeRef::Id(VolumeId(id))),
+        "[a-c]".prop_map(VolumeRef::Name)
     ]
 }
 
@@ -60,18 +60,18 @@ fn any_life_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         any_node().prop_map(|node| RemoveNode { node }.into()),
         any_device().prop_map(|device| RemoveDevice { device }.into()),
-        (any_device(), any::<bool>(), any_devices()).prop_map(|(device, drain, silent)| DrainDevice {
+        (any_device(), any::<bool>(), any_devices()).prop_map(|(device, drain, unresponsive)| DrainDevice {
             device,
             drain,
-            silent
+            unresponsive
         }
         .into()),
-        (any_node(), 0..3u64, any::<bool>(), any_devices()).prop_map(|(node, duration_ms, force, silent)| {
+        (any_node(), 0..3u64, any::<bool>(), any_devices()).prop_map(|(node, duration_ms, force, unresponsive)| {
             SetMaintenance {
                 node,
                 duration_ms,
                 force,
-                silent,
+                unresponsive,
             }
             .into()
         }),
@@ -114,7 +114,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             .prop_map(|(name, rack, devices)| { node(&name, ["", &rack, ""], devices).into() }),
         proptest::collection::vec(report, 0..4).prop_map(|devices| ReportDevices { devices }.into()),
         ("[a-c]", sizes.clone(), 0..4u8, 0..4u8, any::<bool>(), any_devices()).prop_map(
-            |(name, size_bytes, replicas, write_quorum, allow_single_replica, silent)| {
+            |(name, size_bytes, replicas, write_quorum, allow_single_replica, unresponsive)| {
                 let spread = Spread::Device;
                 let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
@@ -131,7 +131,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     kek,
                     spread,
                     shared: false,
-                    silent,
+                    silent: unresponsive,
                     labels: Default::default(),
                 }
                 .into()
@@ -203,7 +203,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (0..3u8, 0..5u64, any_device(), any_device()).prop_map(|(index, epoch, from, to)| {
             MoveMember {
-                purpose: crate::state::model::Purpose::Safety,
+                purpose: crate::state::model::MovePurpose::Safety,
                 volume: VolumeId(1),
                 index: GroupIndex(index),
                 epoch: Epoch(epoch),
@@ -213,22 +213,27 @@ fn any_command() -> impl Strategy<Value = Command> {
             }
             .into()
         }),
-        (0..4u64, any::<bool>(), any_devices()).prop_map(|(node, drain, silent)| {
+        (0..4u64, any::<bool>(), any_devices()).prop_map(|(node, drain, unresponsive)| {
             let node = NodeId(node);
-            DrainNode { node, drain, silent }.into()
+            DrainNode {
+                node,
+                drain,
+                silent: unresponsive,
+            }
+            .into()
         }),
-        (any_device(), any::<bool>()).prop_map(|(id, silent)| {
+        (any_device(), any::<bool>()).prop_map(|(id, unresponsive)| {
             let cause = String::new();
             let devices = vec![DeviceNote {
                 id,
-                silent,
+                silent: unresponsive,
                 absent_ms: 7,
                 cause,
             }];
             NoteDevices { devices }.into()
         }),
         any_life_command(),
-        super::offsite::tests::any_job_command(),
+        super::backups::tests::any_job_command(),
         (0..3u32)
             .prop_map(cairn_proto::level::Level)
             .prop_map(|level| RaiseFeatureLevel { level }.into()),
@@ -270,8 +275,8 @@ fn check_replacement(
     prop_assert!(!is.joining.contains(&command.lost));
     prop_assert!(!is.stale.contains(&command.lost) || was.rescue.contains(&command.lost));
     let others = |device: &&DeviceId| Some(**device) != command.spare;
-    let was_named = |device: &DeviceId| was.named().any(|named| named == device);
-    prop_assert!(is.named().filter(others).all(was_named));
+    let was_named = |device: &DeviceId| was.listed_devices().any(|named| named == device);
+    prop_assert!(is.listed_devices().filter(others).all(was_named));
     if let Some(spare) = command.spare {
         prop_assert!(!was_named(&spare) && is.stale.contains(&spare));
         let mut members = is.in_sync.iter().chain(&is.joining);
@@ -282,7 +287,7 @@ fn check_replacement(
 
 /// Generates a command sequence that creates and attaches a volume, then applies arbitrary membership changes and
 /// replacements to one group.
-fn any_story() -> impl Strategy<Value = Vec<Command>> {
+fn any_scenario() -> impl Strategy<Value = Vec<Command>> {
     let first: Vec<Command> = vec![
         CreateVolume {
             allow_single_replica: true,
@@ -302,7 +307,7 @@ fn any_story() -> impl Strategy<Value = Vec<Command>> {
             cause: String::new(),
         };
         Command::from(ConfigureGroups {
-            volume: Selector::Id(VolumeId(1)),
+            volume: VolumeRef::Id(VolumeId(1)),
             generation: Generation::new(1).unwrap(),
             changes: vec![change],
         })
@@ -346,7 +351,7 @@ proptest! {
 
     /// Replacing a member changes neither the in-sync set nor the rescue set, whatever holders do in between.
     #[test]
-    fn a_replacement_leaves_alone_what_counts(story in any_story()) {
+    fn a_replacement_leaves_alone_what_counts(story in any_scenario()) {
         let mut fixture = Fixture::new(6);
         let mut epoch = Epoch(1);
         for mut command in story {

@@ -11,7 +11,7 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::qos::{Qos, Rate, Rates, Share};
 
 use super::codec::{fields, record};
-use super::command::Selector;
+use super::command::VolumeRef;
 use super::events::{Event, EventKind};
 use super::model::{Device, State, Volume};
 use super::{Outcome, Refusal};
@@ -39,7 +39,7 @@ record! {
     /// Command that replaces the QoS limits set directly on a volume.
     pub struct SetVolumeLimits {
         /// The volume to change.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// The volume's new QoS settings. See [`VolumeQos::own`].
         pub own: Qos,
     }
@@ -73,7 +73,7 @@ impl Device {
     /// Returns the device's capacity in small requests per second: the operator's value, or else the measured one, or
     /// else `ASSUMED_IOPS`.
     pub fn iops(&self) -> u32 {
-        let known = [self.life.iops, self.life.hardware.iops]
+        let known = [self.attributes.iops, self.attributes.hardware.iops]
             .into_iter()
             .find(|iops| *iops > 0);
         known.unwrap_or(ASSUMED_IOPS)
@@ -93,14 +93,14 @@ pub(super) fn check_qos(qos: Qos) -> Result<(), Refusal> {
 impl State {
     /// Returns the total guaranteed IOPS (floors) of the volumes that have a group on `device`.
     pub fn floors_on(&self, device: &DeviceId) -> u64 {
-        self.duties(device).floor_iops
+        self.device_entry(device).floor_iops
     }
 
     /// Returns whether `device` can guarantee `floor` IOPS to a volume if it gets one of its replicas. `volume` is
     /// `None` for a new volume.
     pub(super) fn admits_floor(&self, device: &DeviceId, volume: Option<VolumeId>, floor: u64) -> bool {
         floor == 0
-            || volume.is_some_and(|id| self.duties(device).has_volume(id))
+            || volume.is_some_and(|id| self.device_entry(device).has_volume(id))
             || self.floors_on(device) + floor <= self.devices[device].floors_max()
     }
 
@@ -123,7 +123,7 @@ impl State {
         }
         self.check_floor_quota(&volume.tenant, new - old)?;
         let left = |device: &DeviceId| (self.devices[device].floors_max() + old).saturating_sub(self.floors_on(device));
-        let devices = self.groups_of(id).flat_map(|(_, group)| group.named());
+        let devices = self.groups_of(id).flat_map(|(_, group)| group.listed_devices());
         match devices
             .min_by_key(|device| left(device))
             .filter(|device| left(device) < new)
@@ -134,7 +134,7 @@ impl State {
     }
 
     pub(super) fn floor_refusal(&self, name: &str, floor: u64, id: &DeviceId, taken: u64) -> Refusal {
-        let device = self.device_message(id);
+        let device = self.describe_device(id);
         let max = self.devices[id].floors_max();
         let message = format!(
             "volume `{name}` can't have a floor of {floor} IOPS: {device} does {} IOPS, floors may take {max} of \
@@ -156,9 +156,9 @@ impl State {
         };
         if new != volume.qos {
             self.check_floor(id, new)?;
-            self.put_qos(id, new, Volume::revise_at_once);
+            self.put_qos(id, new, Volume::revise_urgently);
             let message = format!("volume `{name}` has these limits now: {}", new.effective());
-            self.note(Event::new(time_ms, EventKind::VolumeLimited, message).of_volume(id, &name));
+            self.log_event(Event::new(time_ms, EventKind::VolumeLimited, message).of_volume(id, &name));
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
@@ -169,7 +169,7 @@ impl State {
         if std::mem::replace(&mut volume.qos, new).floor() != new.floor() {
             self.reindex_volume(id);
             // Update the tallies now, so that the quota check for the next volume of a page includes this one.
-            self.follow_changes();
+            self.update_lookup();
         }
     }
 
@@ -200,7 +200,7 @@ impl State {
             let refused = self.inherit_from(command.from);
             if let Some((_, first)) = refused.first() {
                 let message = format!("volumes that keep their old floor: {}", refused.len());
-                self.note(Event::new(time_ms, EventKind::FloorRefused, message).because(first.message.clone()));
+                self.log_event(Event::new(time_ms, EventKind::FloorRefused, message).with_cause(first.message.clone()));
             }
         }
         Ok(Outcome::Done)
@@ -226,7 +226,7 @@ impl State {
                 refused.push((id, refusal));
             }
             if new != volume.qos {
-                // Not `revise_at_once`: every volume without a holder would then need a repair worker.
+                // Not `revise_urgently`: every volume without a holder would then need a repair worker.
                 self.put_qos(id, new, Volume::revise);
             }
         }

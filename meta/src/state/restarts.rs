@@ -9,8 +9,8 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use super::codec::{self, record};
 use super::events::{Event, EventKind};
-use super::stop::Outage;
-use super::upgrade::Who;
+use super::outage::Outage;
+use super::upgrade::ProcessRef;
 use super::{Outcome, Refusal, State};
 
 /// A process whose restart needs a reservation.
@@ -22,7 +22,7 @@ pub enum Server {
     Node(NodeId),
 }
 
-impl codec::Code for Server {
+impl codec::Codec for Server {
     fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Server::Meta(id) => (1_u8, id).encode(out),
@@ -62,7 +62,7 @@ record! {
         /// Whether to proceed even if volumes pause that have all their replicas, but too few to tolerate the restart.
         pub allow_pause: bool,
         /// Devices that the proposer sees as unresponsive. The availability check treats them as down.
-        pub silent: BTreeSet<DeviceId>,
+        pub unresponsive: BTreeSet<DeviceId>,
     }
 }
 
@@ -74,32 +74,32 @@ record! {
     }
 }
 
-pub(crate) fn must_wait<T>(words: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal::new(Code::WouldStop, words))
+pub(crate) fn must_wait<T>(message: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal::new(Code::WouldStop, message))
 }
 
 impl State {
-    pub(crate) fn who(&self, server: Server) -> Who<'_> {
+    pub(crate) fn process_ref(&self, server: Server) -> ProcessRef<'_> {
         match server {
-            Server::Meta(id) => Who::Meta(id),
-            Server::Node(id) => Who::Node(id, self.nodes.get(&id).map_or("?", |node| &node.name)),
+            Server::Meta(id) => ProcessRef::Meta(id),
+            Server::Node(id) => ProcessRef::Node(id, self.nodes.get(&id).map_or("?", |node| &node.name)),
         }
     }
 
     /// Returns whether this same request has already been granted, so that it is a retry after a lost response.
-    pub(crate) fn has_granted(&self, wish: &ReserveRestart) -> bool {
+    pub(crate) fn has_granted(&self, request: &ReserveRestart) -> bool {
         let is_own = |server| {
             self.upgrade
                 .reserved
                 .get(server)
-                .is_some_and(|it| it.token == wish.token)
+                .is_some_and(|it| it.token == request.token)
         };
-        wish.servers.iter().all(is_own)
+        request.servers.iter().all(is_own)
     }
 
     /// Fails with `would-stop` if `server` is `Some`: a server whose pending restart blocks the request.
     pub(super) fn await_restart(&self, server: Option<Server>) -> Result<(), Refusal> {
-        let Some(who) = server.map(|it| self.who(it)) else {
+        let Some(who) = server.map(|it| self.process_ref(it)) else {
             return Ok(());
         };
         must_wait(format!(
@@ -107,32 +107,32 @@ impl State {
         ))
     }
 
-    /// Checks that no other reservation conflicts with `wish`, and that all volumes stay available without its servers.
+    /// Checks that no other reservation conflicts with `request`, and that all volumes stay available without its servers.
     pub(crate) fn check_restart_of(
         &self,
-        wish: &ReserveRestart,
+        request: &ReserveRestart,
         is_sound: impl Fn(GroupId, &DeviceId) -> bool,
     ) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let mut own = Vec::new();
-        let mut rivals = wish.servers.clone();
-        for server in &wish.servers {
+        let mut rivals = request.servers.clone();
+        for server in &request.servers {
             match *server {
                 Server::Meta(_) => rivals.extend(self.members.keys().copied().map(Server::Meta)),
                 Server::Node(id) => own.extend(self.devices_of(id).map(|(id, _)| *id)),
             }
         }
         let groups = own.iter().flat_map(|device| self.groups_on(device));
-        let peers = groups.flat_map(|id| self.groups[id].named());
+        let peers = groups.flat_map(|id| self.groups[id].listed_devices());
         rivals.extend(peers.map(|device| Server::Node(self.devices[device].node)));
         let is_taken = |server: &Server| {
             self.upgrade
                 .reserved
                 .get(server)
-                .is_some_and(|it| it.token != wish.token)
+                .is_some_and(|it| it.token != request.token)
         };
         self.await_restart(rivals.into_iter().find(is_taken))?;
-        let is_whole = |volume: VolumeId| {
+        let is_healthy = |volume: VolumeId| {
             self.groups_of(volume).all(|(index, group)| {
                 let counts = |it: &&DeviceId| {
                     own.contains(it) || (is_sound(GroupId { volume, index }, it) && !self.is_in_maintenance(it))
@@ -141,8 +141,8 @@ impl State {
             })
         };
         for id in Outage::new(self, own.iter().copied(), &is_sound).stopped {
-            let why = match is_whole(id) {
-                true if wish.allow_pause => continue,
+            let why = match is_healthy(id) {
+                true if request.allow_pause => continue,
                 true => "it has too few replicas (see --allow-pause)",
                 false => "another replica is down, in maintenance, or not known to be in sync yet",
             };
@@ -155,14 +155,14 @@ impl State {
         if self.has_granted(command) {
             return Ok(Outcome::Done);
         }
-        self.check_restart_of(command, |_, device| !command.silent.contains(device))?;
+        self.check_restart_of(command, |_, device| !command.unresponsive.contains(device))?;
         let token = command.token;
         let until_ms = time_ms.saturating_add(command.duration_ms);
         for &server in &command.servers {
             self.upgrade.reserved.insert(server, Reservation { token, until_ms });
             let message = format!(
                 "{} may restart within {} s",
-                self.who(server),
+                self.process_ref(server),
                 command.duration_ms / 1000
             );
             let mut event = Event::new(time_ms, EventKind::RestartReserved, message);
@@ -172,7 +172,7 @@ impl State {
                 node.maintenance_until_ms = node.maintenance_until_ms.max(Some(until_ms));
                 event.node = Some(id);
             }
-            self.note(event);
+            self.log_event(event);
         }
         Ok(Outcome::Done)
     }

@@ -116,7 +116,7 @@ impl State {
 
     pub(super) fn rotate_root(&mut self, time_ms: u64, command: &RotateRoot) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
-        let refuse = |words: &str| Err(Refusal::new(Code::InvalidArgument, words));
+        let refuse = |message: &str| Err(Refusal::new(Code::InvalidArgument, message));
         let RotateRoot { old, new, .. } = command;
         let former = &self.root.former;
         match &self.root.change {
@@ -175,7 +175,7 @@ impl State {
 
     fn begin_step(&mut self, time_ms: u64, message: String) -> Result<Outcome, Refusal> {
         self.refreshed.clear();
-        self.note(Event::new(time_ms, EventKind::RootRotated, message));
+        self.log_event(Event::new(time_ms, EventKind::RootRotated, message));
         Ok(Outcome::Done)
     }
 

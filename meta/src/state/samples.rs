@@ -7,28 +7,28 @@ use std::fmt::Debug;
 
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
-use cairn_proto::guests::Want;
+use cairn_proto::guests::ClaimKind;
 use cairn_proto::ids::*;
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::layout::Layout;
 use cairn_proto::level::Level;
-use cairn_proto::replication::{GroupConfig, Origin};
+use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::views::{StampedTable, ViewTable};
+use cairn_proto::volume_report::VolumeReport;
 
-use super::command::{Command, Logged, Selector};
+use super::backups::BackupState;
+use super::command::{Command, Logged, VolumeRef};
 use super::index::Groups;
 use super::map::Map;
 use super::model::{State, Volume};
-use super::offsite::Offsite;
 use super::recovery::Recovery;
 use super::restarts::Server;
 
 /// What bytes do not show: the order of the fields of each record, and the number of each variant.
-pub type Facts = BTreeSet<String>;
+pub type SchemaFacts = BTreeSet<String>;
 
 /// One of each command.
-pub fn commands(facts: &mut Facts) -> Vec<Logged> {
+pub fn commands(facts: &mut SchemaFacts) -> Vec<Logged> {
     let by: Option<_> = Sample::sample(2, facts);
     let logged = |command| Logged {
         time_ms: 3,
@@ -39,7 +39,7 @@ pub fn commands(facts: &mut Facts) -> Vec<Logged> {
 }
 
 /// A state with every kind of record. It contradicts itself, so it can only be written.
-pub fn state(level: Level, facts: &mut Facts) -> State {
+pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     let mut state = State {
         feature_level: level,
         groups: Groups::unindexed(Sample::sample(1, facts)),
@@ -50,13 +50,13 @@ pub fn state(level: Level, facts: &mut Facts) -> State {
         ($($field:ident)*) => { $(seed += 1; state.$field = Sample::sample(seed, facts);)* };
     }
     fill! { cluster incarnation recovery last_volume last_node deletions releases former_members principals revoked }
-    fill! { root refreshed volumes devices nodes exports settings usage_days tenants offsite lock_clock_ms members }
+    fill! { root refreshed volumes devices nodes exports settings usage_days tenants backups lock_clock_ms members }
     fill! { last_event events upgrade versions }
     state
 }
 
 /// What devices keep of a volume.
-pub fn descriptor(facts: &mut Facts) -> Descriptor {
+pub fn descriptor(facts: &mut SchemaFacts) -> Descriptor {
     let root = ClusterKey([1; 32]).root();
     Volume::sample(1, facts).descriptor(VolumeId(2), &root, ClusterId([3; 16]), ClusterIncarnation(4))
 }
@@ -71,11 +71,11 @@ pub fn without_events(state: State) -> State {
 
 /// A value that depends only on a seed.
 pub(crate) trait Sample: Sized {
-    fn sample(seed: u8, facts: &mut Facts) -> Self;
+    fn sample(seed: u8, facts: &mut SchemaFacts) -> Self;
 }
 
 /// Notes all variants of an enum, and returns that with the lowest number.
-pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut Facts, all: &[(u8, T)]) -> T {
+pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut SchemaFacts, all: &[(u8, T)]) -> T {
     facts.extend(all.iter().map(|(number, it)| format!("{name}::{it:?} = {number}")));
     all.iter().min_by_key(|it| it.0).expect("an enum has variants").1
 }
@@ -83,7 +83,7 @@ pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut Facts, all: &[(u8
 macro_rules! sample_fields {
     ($name:ident { $($field:ident)* }) => {
         impl $crate::state::samples::Sample for $name {
-            fn sample(seed: u8, facts: &mut $crate::state::samples::Facts) -> Self {
+            fn sample(seed: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {
                 facts.insert(concat!(stringify!($name), ":", $(" ", stringify!($field),)*).to_string());
                 let mut seed = seed;
                 $name { $($field: {
@@ -98,18 +98,18 @@ pub(crate) use sample_fields;
 
 sample_fields! { DeviceId { uuid incarnation } }
 sample_fields! { GroupId { volume index } }
-sample_fields! { Origin { incarnation found loss_accepted } }
-sample_fields! { FoundVolume { volume sealed descriptor groups table } }
-sample_fields! { Offsite { stores series last_job open ended } }
+sample_fields! { Provenance { incarnation found loss_accepted } }
+sample_fields! { VolumeReport { volume sealed descriptor groups table } }
+sample_fields! { BackupState { stores series last_job open ended } }
 sample_fields! { Recovery {
-    has_begun is_on has_new_root former_roots unconfirmed source_ms generation_step unknown found last_grants heard lost
+    has_begun is_active has_new_root former_roots unconfirmed source_ms generation_step unknown discovered last_grants reported lost
     newer returned
 } }
 
 macro_rules! samples {
     ($([$($generics:tt)*] $type:ty => |$seed:pat_param, $facts:pat_param| $value:expr;)*) => {
         $(impl<$($generics)*> Sample for $type {
-            fn sample($seed: u8, $facts: &mut Facts) -> Self {
+            fn sample($seed: u8, $facts: &mut SchemaFacts) -> Self {
                 $value
             }
         })*
@@ -134,13 +134,13 @@ samples! {
     [] Descriptor => |_, _| {
         Descriptor::sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]), VolumeId(3), Default::default(), b"body")
     };
-    [] Selector => |seed, facts| match seed % 2 {
-        0 => Selector::Id(Sample::sample(seed, facts)),
-        _ => Selector::Name(Sample::sample(seed, facts)),
+    [] VolumeRef => |seed, facts| match seed % 2 {
+        0 => VolumeRef::Id(Sample::sample(seed, facts)),
+        _ => VolumeRef::Name(Sample::sample(seed, facts)),
     };
     [] Server => |seed, _| [Server::Meta(1), Server::Node(NodeId(2))][usize::from(seed % 2)];
-    [] Want => |_, facts| {
-        let all = (0..=u8::MAX).filter_map(|number| Some((number, Want::from_number(number.into())?)));
+    [] ClaimKind => |_, facts| {
+        let all = (0..=u8::MAX).filter_map(|number| Some((number, ClaimKind::from_number(number.into())?)));
         variant("Want", facts, &Vec::from_iter(all))
     };
     [const N: usize] [u8; N] => |seed, _| [seed; N];

@@ -140,8 +140,8 @@ impl State {
             if !allowed.contains(&after) {
                 let least = allowed.start() / 1000;
                 let most = allowed.end() / 86_400_000;
-                let words = format!("{name} can't be {after} ms: give {least} s to {most} days");
-                return Err(Refusal::new(Code::InvalidArgument, words));
+                let text = format!("{name} can't be {after} ms: give {least} s to {most} days");
+                return Err(Refusal::new(Code::InvalidArgument, text));
             }
             let span = |ms: u64| match (name, ms) {
                 ("finish-upgrade-after", 0) => "never".to_string(),
@@ -154,17 +154,17 @@ impl State {
             let factor = |percent: &u32| f64::from(*percent) / 100.0;
             let allowed = OVERCOMMIT_PERCENT_RANGE;
             if !allowed.contains(&percent) {
-                let words = format!(
+                let text = format!(
                     "give overcommit a factor of {} to {}",
                     factor(allowed.start()),
                     factor(allowed.end())
                 );
-                return Err(Refusal::new(Code::InvalidArgument, words));
+                return Err(Refusal::new(Code::InvalidArgument, text));
             }
             messages.push(format!("overcommit is {} now", factor(&percent)));
             new.overcommit_percent = percent;
         }
-        for (name, setting, wanted, words) in [
+        for (name, setting, wanted, text) in [
             (
                 "purge-when-full",
                 &mut new.purge_when_full,
@@ -185,7 +185,7 @@ impl State {
             ),
         ] {
             if let Some(after) = wanted.filter(|after| after != setting) {
-                messages.push(format!("{name} is {} now", words[usize::from(after)]));
+                messages.push(format!("{name} is {} now", text[usize::from(after)]));
                 *setting = after;
             }
         }
@@ -195,7 +195,7 @@ impl State {
         }
         self.settings = new;
         for message in messages {
-            self.note(Event::new(time_ms, EventKind::SettingChanged, message));
+            self.log_event(Event::new(time_ms, EventKind::SettingChanged, message));
         }
         Ok(Outcome::Done)
     }

@@ -8,9 +8,9 @@ use std::io::{self, Read, Write};
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
+use crate::state::backups::BackupState;
 use crate::state::index::Groups;
 use crate::state::model::State;
-use crate::state::offsite::Offsite;
 use crate::state::parts::{PartReader, PartWriter};
 use crate::state::recovery::Recovery;
 use crate::state::versions::HISTORY_LEVEL;
@@ -101,11 +101,11 @@ impl State {
         out.record(&self.settings)?;
         out.record(&self.usage_days)?;
         out.map(&self.tenants)?;
-        out.map(&self.offsite.stores)?;
-        out.map(&self.offsite.series)?;
-        out.record(&self.offsite.last_job)?;
-        out.map(&self.offsite.open)?;
-        out.map(&self.offsite.ended)?;
+        out.map(&self.backups.stores)?;
+        out.map(&self.backups.series)?;
+        out.record(&self.backups.last_job)?;
+        out.map(&self.backups.open)?;
+        out.map(&self.backups.ended)?;
         out.record(&self.lock_clock_ms)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
@@ -145,7 +145,7 @@ impl State {
             settings: reader.record()?,
             usage_days: reader.record()?,
             tenants: reader.map()?,
-            offsite: Offsite {
+            backups: BackupState {
                 stores: reader.map()?,
                 series: reader.map()?,
                 last_job: reader.record()?,
@@ -179,7 +179,7 @@ pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level)
     Ok((reader, level))
 }
 
-/// Checks that a program at feature level `program` can use a state at level `found`. A state has no level before its
+/// Checks that a program at feature level `program` can use a state at level `discovered`. A state has no level before its
 /// first command, and then always passes.
 pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError> {
     if found < Level::FIRST {
@@ -191,16 +191,16 @@ pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError
 impl Recovery {
     fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
         out.record(&self.has_begun)?;
-        out.record(&self.is_on)?;
+        out.record(&self.is_active)?;
         out.record(&self.has_new_root)?;
         out.record(&self.former_roots)?;
         out.map(&self.unconfirmed)?;
         out.record(&self.source_ms)?;
         out.record(&self.generation_step)?;
         out.record(&self.unknown)?;
-        out.map(&self.found)?;
+        out.map(&self.discovered)?;
         out.map(&self.last_grants)?;
-        out.record(&self.heard)?;
+        out.record(&self.reported)?;
         out.record(&self.lost)?;
         out.map(&self.newer)?;
         out.record(&self.returned)
@@ -209,16 +209,16 @@ impl Recovery {
     fn read(reader: &mut PartReader<'_>) -> Result<Recovery, StateError> {
         Ok(Recovery {
             has_begun: reader.record()?,
-            is_on: reader.record()?,
+            is_active: reader.record()?,
             has_new_root: reader.record()?,
             former_roots: reader.record()?,
             unconfirmed: reader.map()?,
             source_ms: reader.record()?,
             generation_step: reader.record()?,
             unknown: reader.record()?,
-            found: reader.map()?,
+            discovered: reader.map()?,
             last_grants: reader.map()?,
-            heard: reader.record()?,
+            reported: reader.record()?,
             lost: reader.record()?,
             newer: reader.map()?,
             returned: reader.record()?,

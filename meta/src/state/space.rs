@@ -37,10 +37,10 @@ pub enum Fullness {
     Full,
 }
 
-/// Returns `part` as a percentage of `whole`, rounded to the nearest integer. So a device that stops a few blocks short
+/// Returns `part` as a percentage of `total`, rounded to the nearest integer. So a device that stops a few blocks short
 /// of a threshold counts as having reached it.
-pub(crate) fn percent(part: u64, whole: u64) -> u64 {
-    let halves = u128::from(part) * 200 / u128::from(whole.max(1));
+pub(crate) fn percent(part: u64, total: u64) -> u64 {
+    let halves = u128::from(part) * 200 / u128::from(total.max(1));
     u64::try_from(halves.div_ceil(2)).unwrap_or(u64::MAX)
 }
 
@@ -80,8 +80,8 @@ pub struct Commitment {
 impl Commitment {
     /// Returns how many bytes of a volume of `size_bytes` would fit if all volumes filled up in the same proportion.
     pub fn covered_bytes(&self, size_bytes: u64) -> u64 {
-        let whole = self.promised_bytes.max(self.capacity_bytes).max(1);
-        (u128::from(size_bytes) * u128::from(self.capacity_bytes) / u128::from(whole)) as u64
+        let total = self.promised_bytes.max(self.capacity_bytes).max(1);
+        (u128::from(size_bytes) * u128::from(self.capacity_bytes) / u128::from(total)) as u64
     }
 
     /// Returns whether the promised bytes exceed `percent` % of the capacity.
@@ -96,7 +96,7 @@ pub(crate) struct Commitments(BTreeMap<Option<Medium>, [i128; 2]>);
 
 impl Commitments {
     /// Updates the totals for one changed device. `change` holds the device and its promised bytes, before and after.
-    pub(super) fn follow(&mut self, change: [(Option<&Device>, Option<&u128>); 2]) {
+    pub(super) fn apply_change(&mut self, change: [(Option<&Device>, Option<&u128>); 2]) {
         for ((device, promise), sign) in change.into_iter().zip([-1, 1]) {
             let Some(device) = device else { continue };
             let [promised, capacity] = self.0.entry(device.medium()).or_default();
@@ -164,7 +164,7 @@ impl State {
             return Ok(());
         }
         let needed = after.promised_bytes.div_ceil(allowed.into()).saturating_mul(100);
-        let words = format!(
+        let message = format!(
             "the replicas of all volumes would be promised {}, more than {} times the {} of the devices: add {} of \
              devices, raise the limit with `cairn setting set overcommit FACTOR`, or create, clone or resize with \
              --force",
@@ -173,7 +173,7 @@ impl State {
             ByteSize(after.capacity_bytes),
             ByteSize(needed.saturating_sub(after.capacity_bytes)),
         );
-        Err(Refusal::new(Code::Overcommitted, words))
+        Err(Refusal::new(Code::Overcommitted, message))
     }
 
     /// Returns a space summary of each pool, excluding devices for which `is_lost` is true. Scans all devices.
@@ -218,7 +218,7 @@ impl State {
     }
 
     fn is_any_draining(&self, devices: &[(&DeviceId, &Device)]) -> bool {
-        devices.iter().any(|(_, device)| device.life.draining.is_some())
+        devices.iter().any(|(_, device)| device.attributes.draining.is_some())
             || self.nodes.values().any(|node| node.draining.is_some())
     }
 
@@ -227,7 +227,7 @@ impl State {
     fn domains(&self, devices: &[(&DeviceId, &Device)]) -> Vec<Domain> {
         let usable = Vec::from_iter(devices.iter().filter_map(|(id, device)| {
             let node = self.nodes.get(&device.node)?;
-            let stays = node.draining.is_none() && device.life.draining.is_none();
+            let stays = node.draining.is_none() && device.attributes.draining.is_none();
             stays.then(|| (Site::of_device(id, device, node), *device))
         }));
         let mut domains: BTreeMap<Site<'_>, Domain> = BTreeMap::new();

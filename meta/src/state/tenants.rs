@@ -92,19 +92,19 @@ record! {
 
 /// Amounts of quota-limited resources that a tenant uses, or requests in addition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct QuotaUsage {
     pub(crate) volumes: u64,
     pub(crate) snapshots: u64,
     pub(crate) provisioned_bytes: u128,
     pub(crate) floor_iops: u64,
 }
 
-impl Tally {
-    /// Updates `tallies` for one volume that changed from `old` to `new`. A rollback to a smaller size frees no quota,
+impl QuotaUsage {
+    /// Updates `quota_usage` for one volume that changed from `old` to `new`. A rollback to a smaller size frees no quota,
     /// because it can be undone.
-    pub(super) fn follow(tallies: &mut Map<String, Tally>, old: Option<&Volume>, new: Option<&Volume>) {
+    pub(super) fn apply_change(tallies: &mut Map<String, QuotaUsage>, old: Option<&Volume>, new: Option<&Volume>) {
         if let Some(new) = new.filter(|it| !it.tenant.is_empty()) {
-            let tally = tallies.get_or_insert_with(new.tenant.clone(), Tally::default);
+            let tally = tallies.get_or_insert_with(new.tenant.clone(), QuotaUsage::default);
             tally.volumes += 1;
             tally.snapshots += new.history.snapshots.len() as u64;
             tally.provisioned_bytes += u128::from(new.extent_bytes());
@@ -165,8 +165,8 @@ impl State {
         self.tenants.get(name).ok_or_else(|| no_tenant(name))
     }
 
-    pub(crate) fn tally(&self, tenant: &str) -> Tally {
-        self.lookup().tallies.get(tenant).copied().unwrap_or_default()
+    pub(crate) fn quota_usage(&self, tenant: &str) -> QuotaUsage {
+        self.lookup().quota_usage.get(tenant).copied().unwrap_or_default()
     }
 
     /// Iterates over the volumes of `tenant` that are not in the trash.
@@ -179,22 +179,22 @@ impl State {
 
     /// Checks that tenant `name` stays within its quotas if it gets the additional resources in `more`. Does not scan
     /// any volumes.
-    pub(crate) fn check_quotas(&self, name: &str, more: Tally) -> Result<(), Refusal> {
+    pub(crate) fn check_quotas(&self, name: &str, more: QuotaUsage) -> Result<(), Refusal> {
         if name.is_empty() {
             return Ok(());
         }
         let tenant = self.tenant(name)?;
-        let has = self.tally(name);
+        let has = self.quota_usage(name);
         let check = |flag: &str, quota: Option<u64>, has: u128, more: u128, say: fn(u128) -> String| {
             let Some(quota) = quota.map(u128::from).filter(|quota| more > 0 && has + more > *quota) else {
                 return Ok(());
             };
             let [quota, has, more] = [quota, has, more].map(say);
-            let words = format!(
+            let message = format!(
                 "tenant `{name}` has a quota of {quota} {flag}, has {has}, and asks for {more} more: {}",
-                cure(name, flag)
+                quota_advice(name, flag)
             );
-            Err(Refusal::new(Code::QuotaExceeded, words))
+            Err(Refusal::new(Code::QuotaExceeded, message))
         };
         let quotas = tenant.quotas;
         let count = |count: u128| count.to_string();
@@ -239,9 +239,9 @@ impl State {
     pub(super) fn check_floor_quota(&self, name: &str, floor_iops: u64) -> Result<(), Refusal> {
         self.check_quotas(
             name,
-            Tally {
+            QuotaUsage {
                 floor_iops,
-                ..Tally::default()
+                ..QuotaUsage::default()
             },
         )
     }
@@ -263,22 +263,22 @@ impl State {
             return Ok(Outcome::Done);
         }
         if command.create && old.is_some() {
-            let words = format!("there is a tenant `{name}` already: change it with `cairn tenant set {name}`");
-            return Err(Refusal::new(Code::NameTaken, words));
+            let message = format!("there is a tenant `{name}` already: change it with `cairn tenant set {name}`");
+            return Err(Refusal::new(Code::NameTaken, message));
         }
         if command.create && self.tenants.len() >= TENANTS_MAX {
-            let words = format!("the cluster has {TENANTS_MAX} tenants, and that is the limit: delete one");
-            return Err(Refusal::new(Code::TooMany, words));
+            let message = format!("the cluster has {TENANTS_MAX} tenants, and that is the limit: delete one");
+            return Err(Refusal::new(Code::TooMany, message));
         }
         let done = old.map_or("created", |_| "changed");
-        let words = format!("was {done} (quotas: {}; limits: {})", new.quotas, new.qos);
+        let message = format!("was {done} (quotas: {}; limits: {})", new.quotas, new.qos);
         let has_other_limits = old.is_some_and(|old| old.qos != new.qos);
         let insert = |state: &mut State| drop(state.tenants.insert(name.clone(), new));
         match has_other_limits {
             true => self.change_defaults(|volume| volume.tenant == *name, insert)?,
             false => insert(self),
         }
-        self.note_tenant(time_ms, EventKind::TenantChanged, name, &words);
+        self.log_tenant_event(time_ms, EventKind::TenantChanged, name, &message);
         Ok(Outcome::Done)
     }
 
@@ -289,17 +289,17 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
         self.tenant(name)?;
-        if let count @ 1.. = self.tally(name).volumes {
-            let words = format!("tenant `{name}` has volumes ({count}, the trash included): delete and purge them");
-            return Err(Refusal::new(Code::TenantInUse, words));
+        if let count @ 1.. = self.quota_usage(name).volumes {
+            let message = format!("tenant `{name}` has volumes ({count}, the trash included): delete and purge them");
+            return Err(Refusal::new(Code::TenantInUse, message));
         }
         // A leftover credential would give access to the volumes of a future tenant with the same name.
         if let Some((user, _)) = self.principals.iter().find(|(_, it)| it.profile.tenants.contains(name)) {
-            let words = format!("the credential `{user}` names tenant `{name}`: revoke or replace it first");
-            return Err(Refusal::new(Code::TenantInUse, words));
+            let message = format!("the credential `{user}` names tenant `{name}`: revoke or replace it first");
+            return Err(Refusal::new(Code::TenantInUse, message));
         }
         self.tenants.remove(name);
-        self.note_tenant(time_ms, EventKind::TenantChanged, name, "was deleted");
+        self.log_tenant_event(time_ms, EventKind::TenantChanged, name, "was deleted");
         Ok(Outcome::Done)
     }
 
@@ -313,15 +313,15 @@ impl State {
                 false => (EventKind::TenantHasRoom, "it can write new data again"),
             };
             let [used, quota] = [command.used_bytes, tenant.quotas.used_bytes.unwrap_or(0)].map(ByteSize);
-            self.note_tenant(time_ms, kind, name, &format!("uses {used} of {quota}: {effect}"));
+            self.log_tenant_event(time_ms, kind, name, &format!("uses {used} of {quota}: {effect}"));
         }
         Ok(Outcome::Done)
     }
 
-    fn note_tenant(&mut self, time_ms: u64, kind: EventKind, name: &str, words: &str) {
-        let mut event = Event::new(time_ms, kind, format!("tenant `{name}` {words}"));
+    fn log_tenant_event(&mut self, time_ms: u64, kind: EventKind, name: &str, message: &str) {
+        let mut event = Event::new(time_ms, kind, format!("tenant `{name}` {message}"));
         event.tenant = name.to_string();
-        self.note(event);
+        self.log_event(event);
     }
 }
 
@@ -331,12 +331,12 @@ impl Tenant {
         let quota = ByteSize(self.quotas.used_bytes.unwrap_or(0));
         format!(
             "tenant `{name}` has used all of its quota of {quota}, and can write no new data: {}",
-            cure(name, "used")
+            quota_advice(name, "used")
         )
     }
 }
 
-fn cure(tenant: &str, flag: &str) -> String {
+fn quota_advice(tenant: &str, flag: &str) -> String {
     format!("delete something and purge the trash, or ask an operator for `cairn tenant set {tenant} --{flag} QUOTA`")
 }
 
@@ -346,8 +346,8 @@ fn size(bytes: u128) -> String {
 
 pub(crate) fn no_tenant(name: &str) -> Refusal {
     let name = String::from_iter(name.escape_debug().take(TENANT_BYTES_MAX));
-    let words = format!("there is no tenant `{name}`: an operator makes one with `cairn tenant create {name}`");
-    Refusal::new(Code::TenantNotFound, words)
+    let message = format!("there is no tenant `{name}`: an operator makes one with `cairn tenant create {name}`");
+    Refusal::new(Code::TenantNotFound, message)
 }
 
 /// Validates the full name of a volume of `tenant`, which is empty for a volume without a tenant.

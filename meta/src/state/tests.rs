@@ -66,8 +66,8 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
     }
 }
 
-pub(crate) fn by_name(name: &str) -> Selector {
-    Selector::Name(name.into())
+pub(crate) fn by_name(name: &str) -> VolumeRef {
+    VolumeRef::Name(name.into())
 }
 
 pub(crate) fn attach(name: &str, client: u8, force: bool) -> Attach {
@@ -503,27 +503,27 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
         ..node("n1", [""; 3], vec![at(seq)])
     };
     assert!(
-        !fixture.registered(started(1, 0))[0].forgot,
+        !fixture.registered(started(1, 0))[0].lost_writes,
         "it was late: the device was not opened anew"
     );
-    assert!(!fixture.0.devices()[&device(1)].forgot);
-    assert!(!fixture.registered(started(2, 50))[0].forgot);
+    assert!(!fixture.0.devices()[&device(1)].lost_writes);
+    assert!(!fixture.registered(started(2, 50))[0].lost_writes);
     let before = fixture.0.devices().clone();
-    assert!(fixture.registered(started(1, 0))[0].forgot);
+    assert!(fixture.registered(started(1, 0))[0].lost_writes);
     assert_eq!(*fixture.0.devices(), before, "run 1 has ended, and confirms nothing");
     for _lost_answer in 0..2 {
-        assert!(fixture.registered(started(3, 49))[0].forgot);
+        assert!(fixture.registered(started(3, 49))[0].lost_writes);
     }
     // The device has caught up meanwhile, with other commits.
     let mut confirmed = started(3, 50);
     confirmed.devices[0].confirms_forgot = true;
-    assert!(fixture.registered(confirmed)[0].forgot);
+    assert!(fixture.registered(confirmed)[0].lost_writes);
     assert_eq!(
         fixture.0.devices()[&device(1)].commit_seq,
         CommitSeq(50),
         "what was known stays"
     );
-    assert!(fixture.0.devices()[&device(1)].forgot);
+    assert!(fixture.0.devices()[&device(1)].lost_writes);
     assert_eq!(
         fixture.refused(create("v", GIB)),
         ErrorCode::NotEnoughDevices,
@@ -717,7 +717,7 @@ fn an_attachment_that_was_asked_for_long_ago_takes_nothing_from_who_came_since()
 fn the_encoding_of_commands_does_not_change() {
     // One byte more or less here means that older members can't read the log any more: give the command a new tag.
     let attach = Attach {
-        volume: Selector::Id(VolumeId(0x0102)),
+        volume: VolumeRef::Id(VolumeId(0x0102)),
         client: ClientId([0xcc; 16]),
         address: "ab".into(),
         force: true,

@@ -15,9 +15,9 @@ use cairn_proto::ids::{GuestTurn, VolumeId};
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::codec::record;
-use super::command::{DeleteVolume, Selector};
+use super::command::{DeleteVolume, VolumeRef};
 use super::events::{Event, EventKind};
-use super::history::Kind;
+use super::history::SnapshotKind;
 use super::model::{State, Volume};
 use super::tenants::check_volume_name;
 use super::{Outcome, Refusal};
@@ -25,7 +25,7 @@ use super::{Outcome, Refusal};
 record! {
     /// Details of a volume's stay in the trash. Times are the proposer's Unix times in milliseconds.
     #[derive(Copy)]
-    pub struct Trashed {
+    pub struct TrashRecord {
         /// Unix time in milliseconds at which the volume was moved to the trash.
         pub since_ms: u64,
         /// Unix time in milliseconds at which the leader purges the volume. `None` (never) after a metadata recovery,
@@ -41,7 +41,7 @@ record! {
     /// Command that moves a volume to the trash.
     pub struct TrashVolume {
         /// The volume to move to the trash.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Whether to proceed even if a client has the volume attached, or a guest may reconnect.
         pub force: bool,
         /// Whether to retain the volume, with its snapshots still usable, for as long as it has snapshots.
@@ -55,7 +55,7 @@ record! {
     /// Command that restores a volume from the trash.
     pub struct RestoreVolume {
         /// The volume to restore.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// New name for the restored volume; `None` keeps its former name.
         pub name: Option<String>,
     }
@@ -71,9 +71,9 @@ record! {
     /// 3. The deletion destroys the restored volume.
     pub struct PurgeVolume {
         /// The volume to purge.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// The volume's trash record as the proposer saw it. The command is refused if the record has changed.
-        pub stay: Option<Trashed>,
+        pub trash_record: Option<TrashRecord>,
         /// Human-readable reason for the purge.
         pub cause: String,
     }
@@ -84,7 +84,7 @@ impl Volume {
     /// clones do not count: nothing would replace them, so they would retain it forever.
     pub(crate) fn has_lasting_snapshots(&self) -> bool {
         let mut snapshots = self.history.snapshots.values();
-        snapshots.any(|it| it.is_cloned() || (it.kind == Kind::Kept && it.schedule.is_empty()))
+        snapshots.any(|it| it.is_cloned() || (it.kind == SnapshotKind::Live && it.schedule.is_empty()))
     }
 
     pub(crate) fn is_retained(&self) -> bool {
@@ -110,14 +110,14 @@ impl Volume {
             return Ok(());
         }
         let name = self.api_name(id);
-        let words =
+        let message =
             format!("volume `{name}` stays for its snapshots and their clones: see `cairn snapshot list {name}`");
-        Err(Refusal::new(Code::SnapshotInUse, words))
+        Err(Refusal::new(Code::SnapshotInUse, message))
     }
 
     /// Returns the volume's name for reports. A volume in the trash is marked as such, because another volume may have
     /// its name.
-    pub(crate) fn shown_name(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         format!(
             "{}{}",
             self.name,
@@ -131,23 +131,23 @@ impl State {
     ///
     /// # Errors
     /// The volume does not exist, or is in the trash.
-    pub fn find_live(&self, selector: &Selector) -> Result<(VolumeId, &Volume), Refusal> {
+    pub fn find_live(&self, selector: &VolumeRef) -> Result<(VolumeId, &Volume), Refusal> {
         let (id, volume) = self.find(selector)?;
         if volume.trash.is_none() {
             return Ok((id, volume));
         }
-        let words = format!(
+        let message = format!(
             "volume `{}` was deleted: `cairn trash restore --id {id}` brings it back",
             volume.name
         );
-        Err(Refusal::new(Code::VolumeNotFound, words))
+        Err(Refusal::new(Code::VolumeNotFound, message))
     }
 
     /// Like [`find_live`](Self::find_live), but also finds a deleted volume that is retained for its snapshots.
     pub(crate) fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         match self.volumes.get(&id) {
             Some(volume) if volume.is_retained() => Ok(volume),
-            _ => Ok(self.find_live(&Selector::Id(id))?.1),
+            _ => Ok(self.find_live(&VolumeRef::Id(id))?.1),
         }
     }
 
@@ -163,7 +163,7 @@ impl State {
         if let Some(volume) = self.volumes.get_mut(&id)
             && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())
         {
-            volume.trash = Some(Trashed {
+            volume.trash = Some(TrashRecord {
                 since_ms: time_ms,
                 until_ms: stay
                     .until_ms
@@ -176,7 +176,7 @@ impl State {
                 volume.name
             );
             let event = Event::new(time_ms, EventKind::VolumeTrashed, message).of_volume(id, &volume.name);
-            self.note(event);
+            self.log_event(event);
         }
     }
 
@@ -194,7 +194,7 @@ impl State {
         let when_unused = command.when_unused && volume.has_lasting_snapshots();
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));
         let (_, volume) = self.find_mut(&command.volume)?;
-        volume.trash = Some(Trashed {
+        volume.trash = Some(TrashRecord {
             since_ms: time_ms,
             until_ms,
             when_unused,
@@ -208,7 +208,7 @@ impl State {
         // A repair worker soon seals a newer generation, which fences this holder.
         let holder = volume.holder.take_if(|holder| !holder.repair_worker);
         volume.holder_revoked |= holder.is_some();
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
         self.names.remove(&volume.name);
         let message = match when_unused {
@@ -220,8 +220,8 @@ impl State {
             false => format!("volume `{}` was put into the trash", volume.name),
         };
         let cause = holder.map(|holder| format!("{how}: {} held it", holder.address));
-        let event = Event::new(time_ms, EventKind::VolumeTrashed, message).because(cause.unwrap_or_default());
-        self.note(event.of_volume(id, &volume.name));
+        let event = Event::new(time_ms, EventKind::VolumeTrashed, message).with_cause(cause.unwrap_or_default());
+        self.log_event(event.of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -238,33 +238,33 @@ impl State {
         let named = (self.incarnation, self.last_event);
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.trash, volume.name, volume.named) = (None, name.clone(), named);
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
         let message = format!("volume `{name}` was taken out of the trash");
-        self.note(Event::new(time_ms, EventKind::VolumeRestored, message).of_volume(id, &name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeRestored, message).of_volume(id, &name));
         self.names.insert(name, id);
         Ok(Outcome::Volume(id, volume))
     }
 
     pub(super) fn purge_volume(&mut self, time_ms: u64, command: &PurgeVolume) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
-        if volume.trash.is_none() || volume.trash != command.stay {
+        if volume.trash.is_none() || volume.trash != command.trash_record {
             return Err(not_in_trash(volume));
         }
         // The checks that need `force` were already passed when the volume was moved to the trash.
         let outcome = self.delete_volume(
             time_ms,
             &DeleteVolume {
-                volume: Selector::Id(id),
+                volume: VolumeRef::Id(id),
                 force: true,
             },
         )?;
-        self.give_cause(&command.cause);
+        self.set_last_event_cause(&command.cause);
         Ok(outcome)
     }
 
     /// Sets the cause of the most recent event.
-    pub(super) fn give_cause(&mut self, cause: &str) {
+    pub(super) fn set_last_event_cause(&mut self, cause: &str) {
         if let Some(event) = self.events.get_mut(&self.last_event) {
             event.cause = cause.to_string();
         }
@@ -272,8 +272,8 @@ impl State {
 }
 
 fn not_in_trash(volume: &Volume) -> Refusal {
-    let words = format!("volume `{}` is not in the trash: see `cairn trash list`", volume.name);
-    Refusal::new(Code::InvalidArgument, words)
+    let message = format!("volume `{}` is not in the trash: see `cairn trash list`", volume.name);
+    Refusal::new(Code::InvalidArgument, message)
 }
 
 #[cfg(test)]
@@ -283,7 +283,7 @@ pub(crate) mod tests {
     use crate::state::history::tests::{V, W, clone, delete};
     use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
-    const FIRST: Selector = Selector::Id(VolumeId(1));
+    const FIRST: VolumeRef = VolumeRef::Id(VolumeId(1));
 
     pub(crate) fn trash(name: &str, force: bool) -> TrashVolume {
         TrashVolume {
@@ -303,8 +303,8 @@ pub(crate) mod tests {
 
     fn purge(fixture: &Fixture, id: VolumeId) -> PurgeVolume {
         PurgeVolume {
-            volume: Selector::Id(id),
-            stay: fixture.0.volumes[&id].trash,
+            volume: VolumeRef::Id(id),
+            trash_record: fixture.0.volumes[&id].trash,
             cause: String::new(),
         }
     }

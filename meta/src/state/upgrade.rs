@@ -72,7 +72,7 @@ record! {
 
 /// Identifies a process of the cluster in upgrade reports and messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Who<'a> {
+pub(crate) enum ProcessRef<'a> {
     Meta(u64),
     Node(NodeId, &'a str),
     Export(&'a str),
@@ -80,53 +80,53 @@ pub(crate) enum Who<'a> {
     Client(ClientId),
 }
 
-impl fmt::Display for Who<'_> {
+impl fmt::Display for ProcessRef<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Who::Meta(id) => write!(f, "meta/{id}"),
-            Who::Node(_, name) => write!(f, "node/{name}"),
-            Who::Export(name) => write!(f, "export/{name}"),
-            Who::Mover(host, run) => write!(f, "mover/{host}/{run:x}"),
-            Who::Client(id) => write!(f, "client/{id}"),
+            ProcessRef::Meta(id) => write!(f, "meta/{id}"),
+            ProcessRef::Node(_, name) => write!(f, "node/{name}"),
+            ProcessRef::Export(name) => write!(f, "export/{name}"),
+            ProcessRef::Mover(host, run) => write!(f, "mover/{host}/{run:x}"),
+            ProcessRef::Client(id) => write!(f, "client/{id}"),
         }
     }
 }
 
 /// The software version and feature level that a process last reported.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reported<'a> {
-    pub(crate) who: Who<'a>,
+pub(crate) struct ProcessVersion<'a> {
+    pub(crate) process: ProcessRef<'a>,
     pub(crate) host: &'a str,
     /// Software version of the process; empty if unknown.
     pub(crate) version: &'a str,
     pub(crate) level: Level,
 }
 
-impl Reported<'_> {
+impl ProcessVersion<'_> {
     /// Fails with `feature-level` if this process does not support `level`, and so blocks the upgrade.
     pub(crate) fn check_has(&self, level: Level) -> Result<(), Refusal> {
-        let way_out = match self.who {
+        let way_out = match self.process {
             _ if self.level >= level => return Ok(()),
-            Who::Meta(id) => format!("run `cairn meta remove {id}` if it is gone for good"),
-            Who::Node(_, name) => format!("run `cairn node remove {name}` if it is gone for good"),
-            Who::Export(name) => format!("run `cairn export remove {name}` if it is gone for good"),
-            Who::Mover(..) => "stop it".to_string(),
-            Who::Client(_) => format!("wait until `{}` has released its volumes", self.host),
+            ProcessRef::Meta(id) => format!("run `cairn meta remove {id}` if it is gone for good"),
+            ProcessRef::Node(_, name) => format!("run `cairn node remove {name}` if it is gone for good"),
+            ProcessRef::Export(name) => format!("run `cairn export remove {name}` if it is gone for good"),
+            ProcessRef::Mover(..) => "stop it".to_string(),
+            ProcessRef::Client(_) => format!("wait until `{}` has released its volumes", self.host),
         };
-        let words = format!("{} lacks feature level {level}: upgrade it, or {way_out}", self.who);
-        Err(Refusal::new(Code::FeatureLevel, words))
+        let message = format!("{} lacks feature level {level}: upgrade it, or {way_out}", self.process);
+        Err(Refusal::new(Code::FeatureLevel, message))
     }
 }
 
 impl Command {
     /// Returns the feature level of the process that this command admits to the cluster, if the command states one.
     fn joining_level(&self) -> Option<Level> {
-        let told = |level: Level| Some(level).filter(|level| *level >= Level::FIRST);
+        let reported = |level: Level| Some(level).filter(|level| *level >= Level::FIRST);
         match self {
             Command::RegisterNode(it) => Some(Level(it.feature_level)),
-            Command::RegisterExport(it) => told(it.export.level),
-            Command::Attach(it) => told(it.process.level),
-            Command::AddMember(it) => told(it.level),
+            Command::RegisterExport(it) => reported(it.export.level),
+            Command::Attach(it) => reported(it.process.level),
+            Command::AddMember(it) => reported(it.level),
             _ => None,
         }
     }
@@ -135,26 +135,26 @@ impl Command {
 impl State {
     /// Iterates over the versions of all metadata servers, nodes and exports, running or not. Revoked nodes cannot
     /// return, and are omitted.
-    pub(crate) fn servers(&self) -> impl Iterator<Item = Reported<'_>> {
+    pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         let members = self.members.keys().map(|id| {
-            let told = self.upgrade.members.get(id);
-            Reported {
-                who: Who::Meta(*id),
-                host: told.map_or("", |it| &it.host),
-                version: told.map_or("", |it| &it.version),
-                level: told.map_or(self.feature_level, |it| it.level),
+            let reported = self.upgrade.members.get(id);
+            ProcessVersion {
+                process: ProcessRef::Meta(*id),
+                host: reported.map_or("", |it| &it.host),
+                version: reported.map_or("", |it| &it.version),
+                level: reported.map_or(self.feature_level, |it| it.level),
             }
         });
         let may_run = |principal: &String| principal.is_empty() || self.principals.contains_key(principal);
         let nodes = self.nodes.iter().filter(move |(_, it)| may_run(&it.principal));
-        let nodes = nodes.map(|(id, it)| Reported {
-            who: Who::Node(*id, &it.name),
+        let nodes = nodes.map(|(id, it)| ProcessVersion {
+            process: ProcessRef::Node(*id, &it.name),
             host: &it.domain.host,
             version: &it.version,
             level: Level(it.feature_level),
         });
-        let exports = self.exports.iter().map(|(name, it)| Reported {
-            who: Who::Export(name),
+        let exports = self.exports.iter().map(|(name, it)| ProcessVersion {
+            process: ProcessRef::Export(name),
             host: &it.host,
             version: &it.version,
             level: it.level,
@@ -164,11 +164,11 @@ impl State {
 
     /// Iterates over the feature levels of the clients that hold volumes. Repair workers are omitted, because their
     /// nodes cover them.
-    pub(crate) fn attached_clients(&self) -> impl Iterator<Item = Reported<'_>> {
+    pub(crate) fn attached_clients(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         self.watchlist().clients.values().filter_map(|held| {
             let holder = self.volumes[held.volumes.first()?].holder.as_ref()?;
-            Some(Reported {
-                who: Who::Client(holder.client),
+            Some(ProcessVersion {
+                process: ProcessRef::Client(holder.client),
                 host: &holder.address,
                 version: "",
                 level: holder.process.level,
@@ -188,8 +188,8 @@ impl State {
         if level <= self.feature_level.max(Level::FIRST) {
             return Ok(());
         }
-        let words = format!("this needs feature level {level}: upgrade all hosts, and run `cairn upgrade finish`");
-        Err(Refusal::new(Code::FeatureLevel, words))
+        let message = format!("this needs feature level {level}: upgrade all hosts, and run `cairn upgrade finish`");
+        Err(Refusal::new(Code::FeatureLevel, message))
     }
 
     /// Applies a command, unless it would admit a program that is incompatible with the cluster's feature level (rule
@@ -216,7 +216,7 @@ impl State {
     }
 
     /// Returns the command that records the `program` reported by `member`, or `None` if it is already recorded.
-    pub fn news_of_program(&self, member: u64, program: &Program) -> Option<NoteProgram> {
+    pub fn program_update(&self, member: u64, program: &Program) -> Option<NoteProgram> {
         let is_news = self.members.contains_key(&member) && self.upgrade.members.get(&member) != Some(program);
         is_news.then(|| NoteProgram {
             member,
@@ -243,21 +243,26 @@ impl State {
     }
 
     pub(super) fn note_program(&mut self, time_ms: u64, command: &NoteProgram) -> Result<Outcome, Refusal> {
-        let Some(NoteProgram { member, program }) = self.news_of_program(command.member, &command.program) else {
+        let Some(NoteProgram { member, program }) = self.program_update(command.member, &command.program) else {
             return Ok(Outcome::Done);
         };
         self.upgrade.ready_ms.take_if(|_| program.level <= self.feature_level);
         self.upgrade.reserved.remove(&Server::Meta(member));
         if let Some(old) = self.upgrade.members.insert(member, program) {
-            self.note_version(time_ms, Who::Meta(member), &old.version, &command.program.version);
+            self.note_version(
+                time_ms,
+                ProcessRef::Meta(member),
+                &old.version,
+                &command.program.version,
+            );
         }
         Ok(Outcome::Done)
     }
 
-    pub(super) fn note_version(&mut self, time_ms: u64, who: Who<'_>, old: &str, new: &str) {
+    pub(super) fn note_version(&mut self, time_ms: u64, who: ProcessRef<'_>, old: &str, new: &str) {
         if old != new && !old.is_empty() {
             let message = format!("{who} has gone from version {old} to {new}");
-            self.note(Event::new(time_ms, EventKind::VersionChanged, message));
+            self.log_event(Event::new(time_ms, EventKind::VersionChanged, message));
         }
     }
 
@@ -284,7 +289,7 @@ impl State {
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
         let message = format!("the cluster is at feature level {level} now: older versions can't run any more");
-        self.note(Event::new(time_ms, EventKind::UpgradeFinished, message));
+        self.log_event(Event::new(time_ms, EventKind::UpgradeFinished, message));
         Ok(Outcome::Done)
     }
 }

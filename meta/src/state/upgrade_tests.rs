@@ -226,7 +226,10 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
     wish.allow_pause = true;
     let silent = [device(2)].into();
     assert_eq!(
-        fixture.refused(ReserveRestart { silent, ..wish.clone() }),
+        fixture.refused(ReserveRestart {
+            unresponsive: silent,
+            ..wish.clone()
+        }),
         Code::WouldStop
     );
     fixture.apply(wish).unwrap();

@@ -19,7 +19,7 @@ use crate::state::{Outcome, Refusal, is_name};
 
 impl VolumeKey {
     /// Returns the key record of a new encrypted volume: the name of its key-encryption key, and no volume key yet.
-    pub(super) fn undrawn(kek: &str) -> Result<VolumeKey, Refusal> {
+    pub(super) fn ungenerated(kek: &str) -> Result<VolumeKey, Refusal> {
         let key = VolumeKey {
             kek: kek.to_string(),
             wrapped: Vec::new(),
@@ -27,7 +27,7 @@ impl VolumeKey {
         key.check().map(|()| key)
     }
 
-    pub(super) fn is_drawn(&self) -> bool {
+    pub(super) fn is_generated(&self) -> bool {
         !self.wrapped.is_empty()
     }
 
@@ -50,7 +50,7 @@ impl VolumeKey {
 impl State {
     pub(super) fn set_volume_key(&mut self, time_ms: u64, command: &SetVolumeKey) -> Result<Outcome, Refusal> {
         command.key.check()?;
-        if !command.key.is_drawn() {
+        if !command.key.is_generated() {
             return Err(invalid("the wrapped key is missing"));
         }
         let (id, volume) = self.find_mut(&command.volume)?;
@@ -62,20 +62,20 @@ impl State {
         if guest.map(|holder| holder.generation) != Some(command.generation) {
             let name = &volume.name;
             let generation = command.generation;
-            let words = format!("no guest has attached volume `{name}` under generation {generation}: attach it anew");
-            return Err(Refusal::new(Code::StaleGeneration, words));
+            let text = format!("no guest has attached volume `{name}` under generation {generation}: attach it anew");
+            return Err(Refusal::new(Code::StaleGeneration, text));
         }
-        if stored.is_drawn() || stored.kek != command.key.kek {
+        if stored.is_generated() || stored.kek != command.key.kek {
             return Err(stale(volume));
         }
         volume.key = Some(command.key.clone());
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
         let message = format!(
             "volume `{}` has its key, wrapped under `{}`",
             volume.name, command.key.kek
         );
-        self.note(Event::new(time_ms, EventKind::VolumeKeySet, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeKeySet, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -87,7 +87,7 @@ impl State {
             .check_unlocked("its key stays as it is until then. `cairn volume copy` makes a volume with another one")?;
         let RekeyVolume { volume, old, new } = command;
         new.check()?;
-        if old.is_drawn() != new.is_drawn() {
+        if old.is_generated() != new.is_generated() {
             return Err(invalid("a new wrapping can neither add nor remove the key of a volume"));
         }
         let (id, volume) = self.find_mut(volume)?;
@@ -99,13 +99,13 @@ impl State {
             return Err(stale(volume));
         }
         volume.key = Some(new.clone());
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
         let message = format!(
             "volume `{}` needs the key `{}` instead of `{}`",
             volume.name, new.kek, old.kek
         );
-        self.note(Event::new(time_ms, EventKind::VolumeRekeyed, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeRekeyed, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }
@@ -119,13 +119,13 @@ fn key_of(volume: &Volume) -> Result<&VolumeKey, Refusal> {
     })
 }
 
-fn invalid(words: impl Into<String>) -> Refusal {
-    Refusal::new(Code::InvalidArgument, words)
+fn invalid(text: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, text)
 }
 
 fn stale(volume: &Volume) -> Refusal {
-    let words = format!("the key of volume `{}` has changed meanwhile: try again", volume.name);
-    Refusal::new(Code::StaleKey, words)
+    let text = format!("the key of volume `{}` has changed meanwhile: try again", volume.name);
+    Refusal::new(Code::StaleKey, text)
 }
 
 #[cfg(test)]

@@ -8,15 +8,15 @@ use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use cairn_proto::units::{ByteSize, nearest_sizes};
 
 use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
-use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
+use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, VolumeRef};
 use crate::state::events::{Event, EventKind};
-use crate::state::growth::wanted_group_bytes;
+use crate::state::growth::target_group_bytes;
 use crate::state::guests::Guests;
-use crate::state::labels::{Notes, check_labels};
+use crate::state::labels::{VolumeAttributes, check_labels};
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::placement::Placer;
 use crate::state::recovery::holder_unknown;
-use crate::state::tenants::{Tally, check_volume_name};
+use crate::state::tenants::{QuotaUsage, check_volume_name};
 use crate::state::{Outcome, Refusal};
 
 pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
@@ -43,7 +43,7 @@ pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
 }
 
 /// Formats `bytes` as a size argument for the command line, without rounding.
-fn exact(bytes: u64) -> String {
+fn exact_size(bytes: u64) -> String {
     let short = ByteSize(bytes).to_string().replace(' ', "");
     if short.parse().ok() == Some(ByteSize(bytes)) {
         short
@@ -52,9 +52,9 @@ fn exact(bytes: u64) -> String {
     }
 }
 
-pub(super) fn not_found(selector: &Selector) -> Refusal {
-    let words = format!("there is no volume {selector}: see which there are with `cairn volume list`");
-    Refusal::new(Code::VolumeNotFound, words)
+pub(super) fn not_found(selector: &VolumeRef) -> Refusal {
+    let message = format!("there is no volume {selector}: see which there are with `cairn volume list`");
+    Refusal::new(Code::VolumeNotFound, message)
 }
 
 impl Detach {
@@ -70,10 +70,10 @@ impl State {
     ///
     /// # Errors
     /// The volume does not exist, or is out of service because of a metadata recovery.
-    pub fn find(&self, selector: &Selector) -> Result<(VolumeId, &Volume), Refusal> {
+    pub fn find(&self, selector: &VolumeRef) -> Result<(VolumeId, &Volume), Refusal> {
         let id = match selector {
-            Selector::Id(id) => Some(*id),
-            Selector::Name(name) => self.names.get(name).copied().or_else(|| self.retained_as(name)),
+            VolumeRef::Id(id) => Some(*id),
+            VolumeRef::Name(name) => self.names.get(name).copied().or_else(|| self.retained_as(name)),
         };
         let found = id.and_then(|id| self.volumes.get_key_value(&id));
         found
@@ -85,7 +85,7 @@ impl State {
     /// report after a metadata recovery.
     pub(super) fn find_for_holder(
         &self,
-        selector: &Selector,
+        selector: &VolumeRef,
         grant: Generation,
     ) -> Result<(VolumeId, &Volume), Refusal> {
         match self.find(selector)? {
@@ -101,7 +101,7 @@ impl State {
         self.groups_of(id).map(missing).max().unwrap_or(0)
     }
 
-    pub(super) fn find_mut(&mut self, selector: &Selector) -> Result<(VolumeId, &mut Volume), Refusal> {
+    pub(super) fn find_mut(&mut self, selector: &VolumeRef) -> Result<(VolumeId, &mut Volume), Refusal> {
         let id = self.find(selector)?.0;
         let volume = self.volumes.get_mut(&id).expect("it was just found");
         Ok((id, volume))
@@ -113,12 +113,12 @@ impl State {
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
         check_labels(&command.labels)?;
-        let key = command.kek.as_deref().map(VolumeKey::undrawn).transpose()?;
+        let key = command.kek.as_deref().map(VolumeKey::ungenerated).transpose()?;
         self.check_name_is_free(name)?;
-        let more = Tally {
+        let more = QuotaUsage {
             volumes: 1,
             provisioned_bytes: command.size_bytes.into(),
-            ..Tally::default()
+            ..QuotaUsage::default()
         };
         self.check_quotas(&command.tenant, more)?;
         if self.volumes.len() >= VOLUMES_MAX {
@@ -135,9 +135,9 @@ impl State {
         let mut volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
-            notes: Notes {
+            attributes: VolumeAttributes {
                 labels: command.labels.clone(),
-                ..Notes::default()
+                ..VolumeAttributes::default()
             },
             trash: None,
             size_bytes: command.size_bytes,
@@ -172,7 +172,7 @@ impl State {
         volume.qos.inherited = self.defaults_of(&volume);
         self.check_floor_quota(&volume.tenant, volume.qos.floor())?;
         let placer = Placer::new(self, None, &volume, None, &command.silent);
-        let chosen = || Layout::choose(command.size_bytes, wanted_group_bytes(placer.capacities()));
+        let chosen = || Layout::choose(command.size_bytes, target_group_bytes(placer.capacities()));
         volume.layout = command.layout.unwrap_or_else(chosen);
         let medium = placer.rule.medium;
         let placed = placer.place_from(&volume, 0)?;
@@ -193,7 +193,7 @@ impl State {
             0 => message,
             missing => format!("{message}; replicas missing until there is a place: {missing}"),
         };
-        self.note(Event::new(time_ms, EventKind::VolumeCreated, message).of_volume(id, name));
+        self.log_event(Event::new(time_ms, EventKind::VolumeCreated, message).of_volume(id, name));
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -209,7 +209,7 @@ impl State {
                      smaller, then: cairn volume copy {0} NEW --size {2}",
                     volume.name,
                     ByteSize(volume.size_bytes),
-                    exact(command.size_bytes)
+                    exact_size(command.size_bytes)
                 ),
             ));
         }
@@ -247,10 +247,12 @@ impl State {
             .holder
             .as_ref()
             .filter(|holder| !holder.repair_worker)
-            .map_or(String::new(), |holder| format!("by force: {} held it", say(holder)));
-        let mut event = Event::new(time_ms, EventKind::VolumeDeleted, message).because(cause);
+            .map_or(String::new(), |holder| {
+                format!("by force: {} held it", describe_holder(holder))
+            });
+        let mut event = Event::new(time_ms, EventKind::VolumeDeleted, message).with_cause(cause);
         event.tenant.clone_from(&volume.tenant);
-        self.note(event.of_volume(id, &volume.name));
+        self.log_event(event.of_volume(id, &volume.name));
         if let Some(origin) = &volume.history.origin {
             self.release_origin(time_ms, id, origin);
         }
@@ -297,7 +299,7 @@ impl State {
                     "volume `{}` is in use by {}: detach it there first, or force the attachment, which cuts the other \
                      one off",
                     volume.name,
-                    say(holder)
+                    describe_holder(holder)
                 ),
             ));
         }
@@ -325,7 +327,7 @@ impl State {
             .filter(|_| volume.is_evicted() && serves_loser && command.turn.is_none());
         (volume.generation, volume.unclaimed) = (generation, false);
         (volume.replicas_equal, volume.holder_revoked) = (false, false);
-        volume.history.granted(generation, command.repair_worker);
+        volume.history.record_grant(generation, command.repair_worker);
         volume.history.evicted = evicted;
         let former = volume.holder.replace(Holder {
             client: command.client,
@@ -337,7 +339,7 @@ impl State {
             repair_worker: command.repair_worker,
         });
         let volume = volume.clone();
-        self.note(attached(time_ms, command, former.as_ref(), &volume).of_volume(id, &volume.name));
+        self.log_event(attached(time_ms, command, former.as_ref(), &volume).of_volume(id, &volume.name));
         let groups = self.groups_of(id).map(|(_, group)| group.clone()).collect();
         Ok(Outcome::Attached { id, volume, groups })
     }
@@ -345,7 +347,7 @@ impl State {
     pub(super) fn note_probe(&mut self, time_ms: u64, by: &str, command: &NoteProbe) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
         let message = format!("`{by}` may read volume `{}` beside its attachment", volume.name);
-        self.note(Event::new(time_ms, EventKind::Probed, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventKind::Probed, message).of_volume(id, &volume.name));
         Ok(Outcome::Done)
     }
 
@@ -367,7 +369,7 @@ impl State {
             // A holder from before a metadata recovery may be reporting on a different set of members.
             let is_current = command.generation.get() >= volume.generation_floor;
             volume.replicas_equal = command.replicas_equal && is_current && command.revision >= volume.revision_needed;
-            volume.history.told = is_current && command.told == Some(volume.history.table.revision());
+            volume.history.table_applied = is_current && command.told == Some(volume.history.table.revision());
             if !holder.repair_worker {
                 volume.history.changes.end(command.generation, command.next_write);
             }
@@ -375,18 +377,22 @@ impl State {
             let (kind, message) = match holder.repair_worker {
                 true => (
                     EventKind::RepairWorkerDone,
-                    format!("{} has finished its work on volume `{name}`", say(&holder)),
+                    format!("{} has finished its work on volume `{name}`", describe_holder(&holder)),
                 ),
                 false => (
                     EventKind::Detached,
-                    format!("{} has detached volume `{name}`", say(&holder)),
+                    format!("{} has detached volume `{name}`", describe_holder(&holder)),
                 ),
             };
             let cause = match command.replicas_equal {
                 true => "",
                 false => "some replicas lack what was written last: a node makes them equal",
             };
-            self.note(Event::new(time_ms, kind, message).of_volume(id, &name).because(cause));
+            self.log_event(
+                Event::new(time_ms, kind, message)
+                    .of_volume(id, &name)
+                    .with_cause(cause),
+            );
         }
         Ok(Outcome::Done)
     }
@@ -409,7 +415,7 @@ pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal
 /// Builds the event that records a successful attach.
 fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Volume) -> Event {
     let name = &volume.name;
-    let holder = volume.holder.as_ref().map(say).unwrap_or_default();
+    let holder = volume.holder.as_ref().map(describe_holder).unwrap_or_default();
     let (kind, message) = match former.filter(|former| former.client != command.client) {
         _ if command.repair_worker => (
             EventKind::RepairWorkerBegan,
@@ -418,7 +424,10 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
         // For a guest, the claim has already logged a takeover event that names both parties.
         Some(former) if command.turn.is_none() || volume.guests.shared || former.repair_worker => (
             EventKind::TakenOver,
-            format!("{holder} has taken volume `{name}` over from {}", say(former)),
+            format!(
+                "{holder} has taken volume `{name}` over from {}",
+                describe_holder(former)
+            ),
         ),
         _ => (EventKind::Attached, format!("{holder} has attached volume `{name}`")),
     };
@@ -435,10 +444,10 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
         }
         None => "",
     };
-    Event::new(time_ms, kind, message).because(cause)
+    Event::new(time_ms, kind, message).with_cause(cause)
 }
 
-fn say(holder: &Holder) -> String {
+fn describe_holder(holder: &Holder) -> String {
     let address = if holder.address.is_empty() {
         "a client"
     } else {

@@ -16,7 +16,7 @@ pub(crate) type Client = (ClientId, String);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Watchlist {
     /// The volumes held by each client, excluding repair workers.
-    pub(crate) clients: Map<Client, Attached>,
+    pub(crate) clients: Map<Client, ClientAttachments>,
     /// Volumes that may need a repair worker even if their groups are healthy and no guest has died.
     pub(crate) unsettled: Set<VolumeId>,
     /// Volumes held by a repair worker.
@@ -44,7 +44,7 @@ pub(crate) struct Watchlist {
 
 /// The volumes that one client has attached.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Attached {
+pub(crate) struct ClientAttachments {
     pub(crate) volumes: BTreeSet<VolumeId>,
     /// Number of the client's attached volumes for each tenant.
     pub(crate) tenants: BTreeMap<String, u64>,
@@ -53,10 +53,10 @@ pub(crate) struct Attached {
 type Change<'a> = (&'a VolumeId, Option<&'a Volume>, Option<&'a Volume>);
 
 impl Watchlist {
-    pub(super) fn follow(&mut self, change: Change<'_>) {
-        let follow = |set: &mut Set<VolumeId>, belongs| super::lookup::follow_set(set, change, belongs);
+    pub(super) fn apply_change(&mut self, change: Change<'_>) {
+        let follow = |set: &mut Set<VolumeId>, belongs| super::lookup::update_set(set, change, belongs);
         follow(&mut self.unsettled, |it| {
-            let has_work = !it.replicas_equal || it.history.flatten || it.history.is_untold();
+            let has_work = !it.replicas_equal || it.history.flatten || it.history.is_table_pending();
             it.is_evicted() || it.history.import.is_some() || (has_work && !it.is_held_for_guest())
         });
         follow(&mut self.in_repair, |it| {
@@ -75,15 +75,15 @@ impl Watchlist {
             it.history.snapshots.values().any(|it| it.is_unconfirmed())
         });
         follow(&mut self.public, Volume::has_public);
-        follow(&mut self.scheduled, |it| !it.notes.schedules.is_empty());
+        follow(&mut self.scheduled, |it| !it.attributes.schedules.is_empty());
         follow(&mut self.schedulable, |it| {
-            !it.notes.schedules.is_empty() || !it.notes.labels.is_empty()
+            !it.attributes.schedules.is_empty() || !it.attributes.labels.is_empty()
         });
-        self.follow_clone(change);
-        self.follow_client(change);
+        self.update_clones(change);
+        self.update_clients(change);
     }
 
-    fn follow_clone(&mut self, (id, old, new): Change<'_>) {
+    fn update_clones(&mut self, (id, old, new): Change<'_>) {
         let [old, new] = [old, new].map(|volume| volume?.history.origin.map(|it| (it.volume, it.layer)));
         if old == new {
             return;
@@ -101,7 +101,7 @@ impl Watchlist {
         }
     }
 
-    fn follow_client(&mut self, (id, old, new): Change<'_>) {
+    fn update_clients(&mut self, (id, old, new): Change<'_>) {
         let [old, new] = [old, new].map(|volume| Some((volume?.client()?, &volume?.tenant)));
         if old == new {
             return;
@@ -116,7 +116,7 @@ impl Watchlist {
             }
         }
         if let Some((client, tenant)) = new {
-            let held = self.clients.get_or_insert_with(client, Attached::default);
+            let held = self.clients.get_or_insert_with(client, ClientAttachments::default);
             held.volumes.insert(*id);
             *held.tenants.entry(tenant.clone()).or_default() += 1;
         }
@@ -154,9 +154,9 @@ impl State {
 /// A cursor that cycles through an ordered collection, [`SWEEP_MAX`] keys at a time. A smaller collection is visited
 /// completely each time.
 #[derive(Debug, Default)]
-pub(crate) struct Sweep<K>(K);
+pub(crate) struct SweepCursor<K>(K);
 
-impl<K: Ord + Copy + Default> Sweep<K> {
+impl<K: Ord + Copy + Default> SweepCursor<K> {
     /// Returns the next page of keys, and advances the cursor. `from` must iterate over the keys at or above its
     /// argument.
     pub(crate) fn next<I: Iterator<Item = K>>(&mut self, from: impl FnOnce(K) -> I) -> Vec<K> {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_proto::checksum::mark;
+use cairn_proto::checksum::element_hash;
 use cairn_proto::message::Holder;
 
 use crate::internal::{HeldChanges, HeldVolume};
@@ -16,7 +16,7 @@ use crate::limits::HELD_VOLUMES_MAX;
 pub fn digest<'a>(held: impl IntoIterator<Item = &'a Holder>) -> u64 {
     let marks = held
         .into_iter()
-        .map(|it| mark([it.volume.0, it.generation.get().into()]));
+        .map(|it| element_hash([it.volume.0, it.generation.get().into()]));
     marks.fold(0, u64::wrapping_add)
 }
 
@@ -69,7 +69,7 @@ impl HeldSender {
 
     /// Processes the digest of the leader's copy from a heartbeat response. An unexpected digest causes the entire list
     /// to be resent.
-    pub fn answered(&mut self, copy: u64) {
+    pub fn handle_response(&mut self, copy: u64) {
         let (page, expected) = std::mem::take(&mut self.sent);
         if copy == expected {
             self.toggle(page);

@@ -8,6 +8,7 @@
 //! Connections use TLS 1.3 with certificates on both sides. Every error has a stable [`Code`].
 
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod client;
 mod code;
@@ -24,7 +25,7 @@ mod text;
 
 pub use client::{ClientError, MetaClient};
 pub use code::*;
-pub use convert::UuidLength;
+pub use convert::UuidLengthError;
 pub use generated::admin::v1 as admin;
 pub use generated::internal::v1 as internal;
 pub use json::{Json, descriptors};

@@ -9,7 +9,7 @@ pub const HELD_VOLUMES_MAX: usize = 4096;
 /// Maximum size of a heartbeat sent through a relay server. Larger ones go directly to the leader.
 pub const RELAYED_BYTES_MAX: usize = 16 << 10;
 /// Timeout for a relay server's response to a node's heartbeat.
-pub const RELAY_ANSWER_MS: u64 = 1000;
+pub const RELAY_TIMEOUT_MS: u64 = 1000;
 /// Per-server timeout when a node resends a heartbeat after its relay failed.
 pub const RELAY_FALLBACK_MS: u64 = 2000;
 /// Number of heartbeats that a node sends directly to the leader after its relay failed.

@@ -71,9 +71,9 @@ pub fn mean(sum: u64, count: u64) -> u32 {
     u32::try_from(sum.checked_div(count).unwrap_or(0)).unwrap_or(u32::MAX)
 }
 
-/// Returns `part` as a percentage of `whole`, from 0 to 100.
-pub fn percent(part: u64, whole: u64) -> u32 {
-    mean(part.saturating_mul(100), whole).min(100)
+/// Returns `part` as a percentage of `total`, from 0 to 100.
+pub fn percent(part: u64, total: u64) -> u32 {
+    mean(part.saturating_mul(100), total).min(100)
 }
 
 /// Formats a latency given in microseconds, for example `85 µs`, `1.4 ms`, `41 ms` or `2.0 s`.

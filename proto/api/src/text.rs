@@ -7,7 +7,7 @@ pub struct FreeText<'a>(pub &'a str);
 impl FreeText<'_> {
     /// Truncates the text to at most `bytes_max` bytes, at a character boundary.
     #[must_use]
-    pub fn cut(self, bytes_max: usize) -> Self {
+    pub fn truncate(self, bytes_max: usize) -> Self {
         let end = (0..=bytes_max.min(self.0.len())).rfind(|end| self.0.is_char_boundary(*end));
         FreeText(&self.0[..end.unwrap_or(0)])
     }

@@ -37,7 +37,7 @@ const fn histogram(name: &'static str, help: &'static str) -> Metric {
 }
 
 /// Looks up the metric family to which the series named `series` belongs.
-pub fn of_series(series: &str) -> Option<&'static Metric> {
+pub fn find_by_series(series: &str) -> Option<&'static Metric> {
     let is_family = |metric: &&Metric| match series.strip_prefix(metric.name) {
         Some("_bucket" | "_count" | "_sum") => metric.kind == "histogram",
         rest => rest == Some(""),

@@ -24,7 +24,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::limits::{ACCEPT_PAUSE, ANSWER_TIMEOUT, ANSWERS_MAX, REFUSAL_LOG_PERIOD};
+use super::limits::{ACCEPT_PAUSE, REFUSAL_LOG_PERIOD, RESPONSE_TIMEOUT, RESPONSES_MAX};
 use super::port::{HttpPort, Refusal};
 
 /// The first byte of a TLS handshake.
@@ -37,7 +37,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// Access policy of an HTTP port: its TLS settings and how it authenticates requests.
 pub trait Policy: Send + Sync + 'static {
     /// Timeout for an accepted request, including the time the client takes to read the response.
-    const ANSWER_TIMEOUT: Duration;
+    const RESPONSE_TIMEOUT: Duration;
 
     /// Returns the TLS configuration for a new connection, or `None` if the port uses plain HTTP.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
@@ -53,15 +53,19 @@ pub trait Policy: Send + Sync + 'static {
 /// State shared by all connections of a port.
 struct Shared<P> {
     policy: P,
-    turns: Semaphore,
+    response_permits: Semaphore,
     routes: Router,
 }
 
 /// Serves `routes` on `listener` forever. Idle sockets cannot lock clients out, because a new connection evicts the
 /// oldest unauthenticated one.
 pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: Router) {
-    let turns = Semaphore::new(ANSWERS_MAX);
-    let shared = Arc::new(Shared { policy, turns, routes });
+    let turns = Semaphore::new(RESPONSES_MAX);
+    let shared = Arc::new(Shared {
+        policy,
+        response_permits: turns,
+        routes,
+    });
     let mut unauthenticated_peers = JoinSet::new();
     let mut pending_connections = PendingConnections::default();
     let mut handles = Map::default();
@@ -70,7 +74,7 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
             accepted = listener.accept() => match accepted {
                 Ok((socket, from)) => {
                     let handle = unauthenticated_peers.spawn(timeout(UNAUTHENTICATED_TIMEOUT, shared.clone().admit(socket, from)));
-                    let displaced = pending_connections.enter(handle.id(), from.ip());
+                    let displaced = pending_connections.admit(handle.id(), from.ip());
                     handles.insert(handle.id(), handle);
                     if let Some(handle) = displaced.and_then(|id| handles.remove(&id)) {
                         handle.abort();
@@ -83,10 +87,10 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
             },
             Some(ended) = unauthenticated_peers.join_next_with_id() => {
                 let id = ended.as_ref().map_or_else(|error| error.id(), |(id, _)| *id);
-                pending_connections.leave(&id);
+                pending_connections.remove(&id);
                 handles.remove(&id);
-                if let Ok((_, Ok(Ok(Some(answer))))) = ended {
-                    tokio::spawn(timeout(P::ANSWER_TIMEOUT, answer));
+                if let Ok((_, Ok(Ok(Some(response))))) = ended {
+                    tokio::spawn(timeout(P::RESPONSE_TIMEOUT, response));
                 }
             }
         }
@@ -94,12 +98,12 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
 }
 
 /// Future that finishes serving a connection after its request has been accepted.
-type Answer = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
+type ResponseFuture = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
 impl<P: Policy> Shared<P> {
     /// Drives the connection until its request is accepted. A rejected client is sent its response here, and the result
     /// is `None`.
-    async fn admit(self: Arc<Self>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<Answer>> {
+    async fn admit(self: Arc<Self>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<ResponseFuture>> {
         let mut first = [0];
         socket.peek(&mut first).await?;
         let (reader, writer) = socket.into_split();
@@ -120,9 +124,9 @@ impl<P: Policy> Shared<P> {
                 }
                 let request = match shared.policy.admit(request, from).await {
                     Ok(request) => request,
-                    Err(answer) => return answer,
+                    Err(response) => return response,
                 };
-                let _turn = shared.turns.acquire().await;
+                let _turn = shared.response_permits.acquire().await;
                 notify.notify_one();
                 next.run(request).await
             }
@@ -132,10 +136,10 @@ impl<P: Policy> Shared<P> {
             .keep_alive(false)
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
-        let mut answer: Answer = Box::pin(connection);
+        let mut response: ResponseFuture = Box::pin(connection);
         tokio::select! {
-            _ = &mut answer => Ok(None),
-            () = accepted.notified() => Ok(Some(answer)),
+            _ = &mut response => Ok(None),
+            () = accepted.notified() => Ok(Some(response)),
         }
     }
 }
@@ -148,7 +152,7 @@ pub(super) struct Bearer {
 }
 
 impl Policy for Bearer {
-    const ANSWER_TIMEOUT: Duration = ANSWER_TIMEOUT;
+    const RESPONSE_TIMEOUT: Duration = RESPONSE_TIMEOUT;
 
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         self.port
@@ -157,7 +161,7 @@ impl Policy for Bearer {
     }
 
     async fn admit(&self, request: Request, from: SocketAddr) -> Result<Request, Response> {
-        match self.port.judge(request.headers()) {
+        match self.port.check_headers(request.headers()) {
             Ok(()) => Ok(request),
             Err(refusal) => Err(self.refuse(from, refusal)),
         }

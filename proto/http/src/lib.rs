@@ -150,44 +150,56 @@ mod tests {
         serve_metrics(HttpPort::new(address, None).unwrap(), &identity).await
     }
 
-    async fn ask(address: SocketAddr, request: &[u8]) -> String {
-        ask_on(TcpStream::connect(address).await.unwrap(), request).await
+    async fn send_request(address: SocketAddr, request: &[u8]) -> String {
+        send_request_on(TcpStream::connect(address).await.unwrap(), request).await
     }
 
     /// The answer is empty if the server just closes the connection.
-    async fn ask_on(mut stream: TcpStream, request: &[u8]) -> String {
+    async fn send_request_on(mut stream: TcpStream, request: &[u8]) -> String {
         stream.write_all(request).await.unwrap();
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer).await;
-        answer
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        response
     }
 
     #[tokio::test]
-    async fn idle_sockets_keep_nobody_out_and_a_long_request_gets_no_answer() {
+    async fn idle_sockets_block_no_client_and_long_request_gets_no_response() {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let mut idle = Vec::new();
         for _ in 0..UNAUTHENTICATED_PER_ADDRESS_MAX {
             idle.push(TcpStream::connect(server.local_addr()).await.unwrap());
         }
-        assert!(ask(server.local_addr(), REQUEST).await.starts_with("HTTP/1.1 200"));
-        assert_eq!(ask_on(idle.remove(0), REQUEST).await, "", "the oldest lost its place");
-        assert!(ask_on(idle.remove(0), REQUEST).await.starts_with("HTTP/1.1 200"));
+        assert!(
+            send_request(server.local_addr(), REQUEST)
+                .await
+                .starts_with("HTTP/1.1 200")
+        );
+        assert_eq!(
+            send_request_on(idle.remove(0), REQUEST).await,
+            "",
+            "the oldest lost its place"
+        );
+        assert!(
+            send_request_on(idle.remove(0), REQUEST)
+                .await
+                .starts_with("HTTP/1.1 200")
+        );
         let long = format!(
             "GET /metrics?{} HTTP/1.1\r\nHost: localhost\r\n\r\n",
             "x".repeat(UNAUTHENTICATED_BYTES_MAX)
         );
-        assert_eq!(ask(server.local_addr(), long.as_bytes()).await, "");
+        assert_eq!(send_request(server.local_addr(), long.as_bytes()).await, "");
     }
 
     #[tokio::test]
     async fn what_is_counted_is_served_and_garbage_ends_only_its_connection() {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         metrics::counter!("cairn_metrics_test_total").increment(3);
-        let garbage = ask(server.local_addr(), b"\x00\xff\r\n\r\n").await;
+        let garbage = send_request(server.local_addr(), b"\x00\xff\r\n\r\n").await;
         assert!(garbage.starts_with("HTTP/1.1 400"), "{garbage}");
-        let answer = ask(server.local_addr(), REQUEST).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(answer.contains("cairn_metrics_test_total 3"), "{answer}");
+        let response = send_request(server.local_addr(), REQUEST).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("cairn_metrics_test_total 3"), "{response}");
         assert!(serve(server.local_addr()).await.is_ok(), "it waits for the port");
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 /// Maximum number of responses produced concurrently. Further requests wait.
-pub(super) const ANSWERS_MAX: usize = 8;
+pub(super) const RESPONSES_MAX: usize = 8;
 /// Timeout for a client to read its response.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum length of a bearer token in characters, so that it cannot be guessed.
 pub(super) const TOKEN_CHARS_MIN: usize = 16;
 /// Maximum length of a bearer token in characters, so that it fits in the request size allowed before authentication.

@@ -139,7 +139,7 @@ impl HttpPort {
     }
 
     /// Checks the `Host` and `Authorization` headers of a request.
-    pub(super) fn judge(&self, head: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn check_headers(&self, head: &HeaderMap) -> Result<(), Refusal> {
         // Prevents DNS rebinding: 1. The operator opens a web page. 2. The page's DNS name changes to 127.0.0.1. 3. The
         // browser lets the page read this port. Only the `Host` header reveals the attack.
         if !self.has_tls() && !header(head, "host").is_some_and(is_loopback_host) {
@@ -181,13 +181,13 @@ mod tests {
             token: Arc::new(Mutex::new(token.map(|token| TokenHash::of(token.as_bytes())))),
         };
         let lines = headers.split("\r\n").map_while(|line| line.split_once(": "));
-        port.judge(&HeaderMap::from_iter(
+        port.check_headers(&HeaderMap::from_iter(
             lines.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())),
         ))
     }
 
     #[test]
-    fn loopback_answers_only_to_its_own_names() {
+    fn loopback_accepts_only_loopback_host_names() {
         for host in ["localhost", "LocalHost:9400", "127.3.0.1:9400", "[::1]", "[::1]:9400"] {
             assert_eq!(judge("127.0.0.1:1", None, &format!("host: {host}")), Ok(()), "{host}");
         }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_token_opens_a_port_that_has_one() {
+    fn port_with_token_requires_exact_token() {
         for address in ["127.0.0.1:1", "10.0.0.1:1"] {
             let show = |value| {
                 judge(

@@ -27,7 +27,7 @@ struct Series {
 struct Table {
     series: BTreeMap<Arc<Key>, Series>,
     /// Number of series that remained after the last `sweep`.
-    swept: usize,
+    len_after_sweep: usize,
 }
 
 impl Table {
@@ -36,12 +36,12 @@ impl Table {
     fn sweep(&mut self) {
         self.series
             .retain(|key, it| Arc::strong_count(&it.number) > 1 || key.labels().all(|label| label.key() != "volume"));
-        self.swept = self.series.len();
+        self.len_after_sweep = self.series.len();
     }
 }
 
 /// Recorder behind the macros of the `metrics` crate. Clones share the values. Histograms are not recorded here: see
-/// `Seconds` in `cairn-wire`.
+/// `DurationHistogram` in `cairn-wire`.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Registry {
     table: Arc<Mutex<Table>>,
@@ -65,7 +65,7 @@ impl Registry {
         };
         table.series.insert(Arc::new(key.clone()), series);
         // Keeps memory bounded even if the metrics are never scraped.
-        if table.series.len() > 2 * table.swept {
+        if table.series.len() > 2 * table.len_after_sweep {
             table.sweep();
         }
         number
@@ -101,13 +101,13 @@ impl fmt::Display for Registry {
             table.sweep();
             Vec::from_iter(table.series.iter().map(|(key, it)| (key.clone(), it.clone())))
         };
-        all.sort_by_cached_key(|(key, _)| place_of(key));
+        all.sort_by_cached_key(|(key, _)| sort_key(key));
         let mut family = "";
         for (key, series) in &all {
             let name = family_of(key);
             if family != name {
                 family = name;
-                match catalog::of_series(name) {
+                match catalog::find_by_series(name) {
                     Some(Metric { kind, help, .. }) => writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?,
                     None => writeln!(f, "# TYPE {name} untyped")?,
                 }
@@ -115,7 +115,7 @@ impl fmt::Display for Registry {
             f.write_str(key.name())?;
             let mut before = '{';
             for label in key.labels() {
-                write!(f, "{before}{}=\"{}\"", label.key(), Escaped(label.value()))?;
+                write!(f, "{before}{}=\"{}\"", label.key(), EscapedLabel(label.value()))?;
                 before = ',';
             }
             if before == ',' {
@@ -141,7 +141,7 @@ fn family_of(key: &Key) -> &str {
 
 /// Returns the sort key of a series. The text format requires the series of one histogram to be adjacent, with the
 /// buckets in ascending order.
-fn place_of(key: &Key) -> (String, Vec<Label>, u64) {
+fn sort_key(key: &Key) -> (String, Vec<Label>, u64) {
     let (bound, labels): (Vec<_>, Vec<_>) = key.labels().cloned().partition(|label| label.key() == "le");
     let bound = bound.first().and_then(|label| label.value().parse().ok());
     // Positive floats sort in the same order as their bit patterns.
@@ -149,9 +149,9 @@ fn place_of(key: &Key) -> (String, Vec<Label>, u64) {
 }
 
 /// Displays a label value with the escaping that the Prometheus text format requires.
-struct Escaped<'a>(&'a str);
+struct EscapedLabel<'a>(&'a str);
 
-impl fmt::Display for Escaped<'_> {
+impl fmt::Display for EscapedLabel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.chars().try_for_each(|char| match char {
             '\\' | '"' => write!(f, "\\{char}"),
@@ -165,7 +165,7 @@ impl fmt::Display for Escaped<'_> {
 mod tests {
     use std::time::Duration;
 
-    use cairn_wire::histogram::Seconds;
+    use cairn_wire::histogram::DurationHistogram;
 
     use super::*;
 
@@ -191,7 +191,7 @@ mod tests {
         let registry = Registry::default();
         metrics::with_local_recorder(&registry, || {
             // Two threads, and one of them again.
-            let of_thread = || Seconds::new("cairn_node_request_seconds", vec![Label::new("op", "read")]);
+            let of_thread = || DurationHistogram::new("cairn_node_request_seconds", vec![Label::new("op", "read")]);
             let mut one = of_thread();
             let mut other = of_thread();
             for micros in [3, 10, 11] {
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_series_of_a_volume_go_with_their_handles_also_if_nobody_scrapes() {
+    fn volume_series_are_dropped_with_handles_without_scrape() {
         let registry = Registry::default();
         let _open = metrics::with_local_recorder(&registry, || {
             let open = metrics::counter!("a_total", "volume" => "open");

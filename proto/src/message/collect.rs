@@ -21,8 +21,8 @@ pub struct Collect {
     pub to: Cursor,
     /// Only blocks with a version greater than this are listed.
     pub above: Version,
-    /// Selects the blocks to list. `Born`: for every view, the blocks written in it. `Shown`: the blocks visible in the
-    /// view identified by `from.layer`.
+    /// Selects the blocks to list. `Born`: for every view, the blocks written in it. `Visible`: the blocks visible in
+    /// the view identified by `from.layer`.
     pub blocks: Blocks,
 }
 

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, put_place};
-use crate::block::{Apply, BlockState, Content};
+use super::{Holder, check_blocks_bounded, data_of_blocks, get_location, put_location};
+use crate::block::{ApplyMode, BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
@@ -41,10 +41,10 @@ pub struct Copy {
 
 impl CopySource {
     /// Returns the condition under which this kind of copy from `holder` overwrites a block.
-    pub(super) fn apply(self, holder: Holder) -> Apply {
+    pub(super) fn apply(self, holder: Holder) -> ApplyMode {
         match self {
-            CopySource::Repair => Apply::IfNewer,
-            CopySource::Resync => Apply::Resync(holder.generation),
+            CopySource::Repair => ApplyMode::IfNewer,
+            CopySource::Resync => ApplyMode::Resync(holder.generation),
         }
     }
 
@@ -67,7 +67,7 @@ impl CopySource {
 
 impl Copy {
     /// Returns the condition under which this copy overwrites a block.
-    pub fn apply(&self) -> Apply {
+    pub fn apply(&self) -> ApplyMode {
         self.source.apply(self.holder)
     }
 
@@ -79,7 +79,7 @@ impl Copy {
             self.range
         );
         self.holder.encode(out);
-        put_place(out, self.group, self.layer, self.range);
+        put_location(out, self.group, self.layer, self.range);
         self.source.encode(out);
         out.put_u32(self.table.0);
         self.blocks.iter().for_each(|block| block.encode(out));
@@ -92,7 +92,7 @@ impl Copy {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Copy, DecodeError> {
         let holder = Holder::decode(reader)?;
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         let source = CopySource::decode(reader)?;
         let table = TableNumber(reader.u32()?);
         check_blocks_bounded(range)?;

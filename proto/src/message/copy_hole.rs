@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::{CopySource, Holder, get_place, no_data, put_place};
-use crate::block::{Apply, BlockState, Content};
+use super::{CopySource, Holder, get_location, no_data, put_location};
+use crate::block::{ApplyMode, BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
@@ -30,14 +30,14 @@ pub struct CopyHole {
 
 impl CopyHole {
     /// Returns the condition under which this copy overwrites a block.
-    pub fn apply(&self) -> Apply {
+    pub fn apply(&self) -> ApplyMode {
         self.source.apply(self.holder)
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         assert!(self.state.content.is_hole(), "{:?} is no hole", self.state);
         self.holder.encode(out);
-        put_place(out, self.group, self.layer, self.range);
+        put_location(out, self.group, self.layer, self.range);
         self.source.encode(out);
         out.put_u32(self.table.0);
         self.state.encode(out);
@@ -47,7 +47,7 @@ impl CopyHole {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<CopyHole, DecodeError> {
         no_data(&data)?;
         let holder = Holder::decode(reader)?;
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         let source = CopySource::decode(reader)?;
         let table = TableNumber(reader.u32()?);
         let state = BlockState::decode(reader)?;

@@ -89,38 +89,38 @@ pub struct Failed {
     /// For `Fenced`: the highest generation that the device has seen. Otherwise `Generation::NONE`.
     pub seen: Generation,
     /// Human-readable message: what failed, on which object, and what to do.
-    pub words: String,
+    pub message: String,
 }
 
 impl fmt::Display for Failed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.kind, self.words)
+        write!(f, "{:?}: {}", self.kind, self.message)
     }
 }
 
 impl Failed {
-    /// Creates an error response. The message `words` is truncated to `MESSAGE_BYTES_MAX`.
-    pub fn new(kind: FailureKind, words: impl Into<String>) -> Failed {
-        let mut words = words.into();
-        let mut end = words.len().min(MESSAGE_BYTES_MAX);
-        while !words.is_char_boundary(end) {
+    /// Creates an error response. The message `message` is truncated to `MESSAGE_BYTES_MAX`.
+    pub fn new(kind: FailureKind, message: impl Into<String>) -> Failed {
+        let mut message = message.into();
+        let mut end = message.len().min(MESSAGE_BYTES_MAX);
+        while !message.is_char_boundary(end) {
             end -= 1;
         }
-        words.truncate(end);
+        message.truncate(end);
         Failed {
             kind,
             seen: Generation::NONE,
-            words,
+            message,
         }
     }
 
     /// Creates a `Fenced` response, which reports that the newer generation `seen` has taken over the volume.
     pub fn fenced(seen: Generation) -> Failed {
-        let words = format!("generation {seen} has taken the volume over");
+        let message = format!("generation {seen} has taken the volume over");
         Failed {
             kind: FailureKind::Fenced,
             seen,
-            words,
+            message,
         }
     }
 
@@ -128,8 +128,8 @@ impl Failed {
         out.put_u16(self.kind as u16);
         out.put_u16(0);
         out.put_u32(self.seen.get());
-        out.put_u32(self.words.len() as u32);
-        out.put_bytes(self.words.as_bytes());
+        out.put_u32(self.message.len() as u32);
+        out.put_bytes(self.message.as_bytes());
         DataPart::new()
     }
 
@@ -141,11 +141,11 @@ impl Failed {
         reader.zeroes(2)?;
         let seen = Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?;
         let length = reader.count("words", MESSAGE_BYTES_MAX)?;
-        let words = std::str::from_utf8(reader.bytes(length)?).map_err(|_| DecodeError::Invalid("words"))?;
+        let message = std::str::from_utf8(reader.bytes(length)?).map_err(|_| DecodeError::Invalid("words"))?;
         Ok(Failed {
             kind,
             seen,
-            words: words.to_string(),
+            message: message.to_string(),
         })
     }
 }

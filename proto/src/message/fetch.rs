@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Blocks, Copy, CopySource, Holder, Read, ReadAnswer, check_blocks_bounded, get_place, no_data, put_place};
+use super::{
+    Blocks, Copy, CopySource, Holder, Read, ReadResponse, check_blocks_bounded, get_location, no_data, put_location,
+};
 use crate::block::{BlockState, Content};
-use crate::buffer::joined;
+use crate::buffer::concat;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::codec::{DecodeError, Put, Reader};
@@ -26,7 +28,7 @@ pub struct Fetch {
     /// Blocks to copy; at most 256.
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
-    pub why: CopySource,
+    pub source: CopySource,
     /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
     pub table: TableNumber,
     /// Signed address and keys of the source device.
@@ -60,21 +62,21 @@ impl Fetch {
     ///
     /// # Errors
     /// The response can't be used; the text says why.
-    pub fn copy(&self, answer: ReadAnswer) -> Result<Copy, &'static str> {
-        if answer.blocks.len() != self.range.count() as usize {
+    pub fn copy(&self, response: ReadResponse) -> Result<Copy, &'static str> {
+        if response.blocks.len() != self.range.count() as usize {
             return Err("it answered with another number of blocks");
         }
-        if answer.commit < self.commit {
+        if response.commit < self.commit {
             return Err("it has forgotten something that it had acknowledged");
         }
-        if !self.expected.is_empty() && self.expected != answer.blocks {
+        if !self.expected.is_empty() && self.expected != response.blocks {
             return Err("it has other blocks there than the client has read");
         }
-        if self.expected.is_empty() && answer.blocks.iter().any(|block| block.content == Content::Damaged) {
+        if self.expected.is_empty() && response.blocks.iter().any(|block| block.content == Content::Damaged) {
             return Err("it has damaged blocks there");
         }
         let newer = |version: crate::ids::Version| version.generation() > self.holder.generation;
-        if answer.blocks.iter().any(|block| newer(block.version)) {
+        if response.blocks.iter().any(|block| newer(block.version)) {
             return Err("it holds blocks of a newer attachment");
         }
         Ok(Copy {
@@ -82,17 +84,17 @@ impl Fetch {
             group: self.group,
             layer: self.layer,
             range: self.range,
-            source: self.why,
+            source: self.source,
             table: self.table,
-            blocks: answer.blocks,
-            bytes: joined(answer.bytes),
+            blocks: response.blocks,
+            bytes: concat(response.bytes),
         })
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        put_place(out, self.group, self.layer, self.range);
-        self.why.encode(out);
+        put_location(out, self.group, self.layer, self.range);
+        self.source.encode(out);
         out.put_u32(self.table.0);
         out.put_u64(self.recovered.0);
         out.put_u64(self.commit.0);
@@ -106,7 +108,7 @@ impl Fetch {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Fetch, DecodeError> {
         no_data(&data)?;
         let holder = Holder::decode(reader)?;
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         check_blocks_bounded(range)?;
         let why = CopySource::decode(reader)?;
         let table = TableNumber(reader.u32()?);
@@ -120,7 +122,7 @@ impl Fetch {
             group,
             layer,
             range,
-            why,
+            source: why,
             table,
             from,
             recovered,

@@ -26,7 +26,7 @@ pub use failed::{Failed, FailureKind};
 pub use fetch::Fetch;
 pub use hello::{Hello, PeerLimits, Purpose, features};
 pub use membership::{Confirm, Join, Joined, Release, ReplicaRole, Seal, Sealed};
-pub use read::{Read, ReadAnswer};
+pub use read::{Read, ReadResponse};
 pub use recovery::{Describe, ShownIncarnation};
 pub use snapshot::{CollectSnapshot, ReadSnapshot};
 pub use views::{Blocks, Viewed, Views};
@@ -141,7 +141,7 @@ messages! {
     /// Request to read a range of blocks.
     Read(Read) = 0x24,
     /// Response to a read, with block states and data.
-    ReadAnswer(ReadAnswer) = 0x25,
+    ReadAnswer(ReadResponse) = 0x25,
     /// Request to list the block versions that a replica holds.
     Collect(Collect) = 0x26,
     /// Response to `Collect`: one page of block versions.
@@ -198,13 +198,13 @@ impl Message {
 
     /// Returns the capacity to reserve for the control part. Exact for messages on the I/O path, so that their buffer
     /// is allocated only once.
-    fn control_room(&self) -> usize {
+    fn control_capacity(&self) -> usize {
         match self {
             Message::Write(write) => 56 + write.checksums().len() * 4,
             Message::Durable(_) => 24,
             Message::Read(_) => 40,
             Message::ReadSnapshot(_) => 156,
-            Message::ReadAnswer(answer) => 24 + answer.blocks.len() * 16,
+            Message::ReadAnswer(response) => 24 + response.blocks.len() * 16,
             _ => 128,
         }
     }
@@ -224,7 +224,7 @@ impl Envelope {
 
     /// Encodes the message as a frame. Panics if a protocol limit is exceeded, which is a bug in the sender.
     pub fn encode(&self) -> EncodedFrame {
-        let mut head = Vec::with_capacity(FRAME_HEADER_BYTES + self.message.control_room());
+        let mut head = Vec::with_capacity(FRAME_HEADER_BYTES + self.message.control_capacity());
         head.put_bytes(&FrameHeader::UNWRITTEN);
         let data = self.message.encode(&mut head);
         let data_bytes = data.iter().map(Bytes::len).sum::<usize>();
@@ -323,7 +323,7 @@ fn get_generation(reader: &mut Reader<'_>) -> Result<Generation, DecodeError> {
 }
 
 /// Encodes a block location: the group as `u8`, three zero bytes, then layer, chunk, start and count as `u32`.
-fn put_place(out: &mut Vec<u8>, index: GroupIndex, layer: Layer, range: BlockRange) {
+fn put_location(out: &mut Vec<u8>, index: GroupIndex, layer: Layer, range: BlockRange) {
     out.put_u8(index.0);
     out.put_bytes(&[0; 3]);
     out.put_u32(layer.0);
@@ -332,7 +332,7 @@ fn put_place(out: &mut Vec<u8>, index: GroupIndex, layer: Layer, range: BlockRan
     out.put_u32(range.count());
 }
 
-fn get_place(reader: &mut Reader<'_>) -> Result<(GroupIndex, Layer, BlockRange), DecodeError> {
+fn get_location(reader: &mut Reader<'_>) -> Result<(GroupIndex, Layer, BlockRange), DecodeError> {
     let index = get_group_index(reader)?;
     let layer = Layer(reader.u32()?);
     let chunk = crate::ids::ChunkIndex(reader.u32()?);

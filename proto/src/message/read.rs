@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Blocks, Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
+use super::{Blocks, Holder, check_blocks_bounded, data_of_blocks, get_location, no_data, put_location};
 use crate::block::{BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
@@ -25,7 +25,7 @@ pub struct Read {
 impl Read {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        put_place(out, self.group, self.layer, self.range);
+        put_location(out, self.group, self.layer, self.range);
         self.blocks.encode(out);
         DataPart::new()
     }
@@ -33,7 +33,7 @@ impl Read {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Read, DecodeError> {
         no_data(&data)?;
         let holder = Holder::decode(reader)?;
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         check_blocks_bounded(range)?;
         Ok(Read {
             holder,
@@ -48,7 +48,7 @@ impl Read {
 /// Response to a read: the state of each block, and the content of the data blocks. Absent differs from zero: a clone
 /// reads an absent block from its parent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ReadAnswer {
+pub struct ReadResponse {
     /// The device's current count of durable commits.
     pub commit: CommitSeq,
     /// Time the request waited in the device's queue, in microseconds.
@@ -61,7 +61,7 @@ pub struct ReadAnswer {
     pub bytes: Vec<Bytes>,
 }
 
-impl ReadAnswer {
+impl ReadResponse {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u64(self.commit.0);
         out.put_u32(self.queue_us);
@@ -72,7 +72,7 @@ impl ReadAnswer {
         self.bytes.iter().cloned().collect()
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ReadAnswer, DecodeError> {
+    pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ReadResponse, DecodeError> {
         let commit = CommitSeq(reader.u64()?);
         let queue_us = reader.u32()?;
         let read_us = reader.u32()?;
@@ -90,7 +90,7 @@ impl ReadAnswer {
                 .count(),
         )?;
         let bytes = if data.is_empty() { Vec::new() } else { vec![data] };
-        Ok(ReadAnswer {
+        Ok(ReadResponse {
             commit,
             queue_us,
             read_us,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{check_blocks_bounded, get_group_index, get_place, no_data, put_place};
+use super::{check_blocks_bounded, get_group_index, get_location, no_data, put_location};
 use crate::block::Cursor;
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
@@ -29,7 +29,7 @@ impl ReadSnapshot {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
         out.put_u64(self.cut.to_bits());
-        put_place(out, self.group, self.layer, self.range);
+        put_location(out, self.group, self.layer, self.range);
         DataPart::new()
     }
 
@@ -37,7 +37,7 @@ impl ReadSnapshot {
         no_data(&data)?;
         let capability = Box::new(Capability::decode(reader)?);
         let cut = Version::from_bits(reader.u64()?);
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         check_blocks_bounded(range)?;
         Ok(ReadSnapshot {
             capability,

@@ -146,7 +146,7 @@ fn write() -> impl Strategy<Value = Message> {
             version,
             stable,
             data,
-            puts_back: seq % 2 == 0,
+            is_undo: seq % 2 == 0,
         })
     })
 }
@@ -216,7 +216,7 @@ fn fetch() -> impl Strategy<Value = Message> {
                 group,
                 layer: Layer(layer),
                 range,
-                why,
+                source: why,
                 from: card(
                     DeviceId {
                         uuid: DeviceUuid(uuid),
@@ -248,7 +248,7 @@ fn read_answer() -> impl Strategy<Value = Message> {
             } else {
                 vec![blocks(data_count(&states))]
             };
-            Message::ReadAnswer(ReadAnswer {
+            Message::ReadAnswer(ReadResponse {
                 commit: CommitSeq(commit),
                 queue_us,
                 read_us,
@@ -362,7 +362,7 @@ fn of_views() -> impl Strategy<Value = Message> {
                     holder,
                     number: TableNumber(from.block),
                     table: ViewTable::first().close_head(layer, cut).unwrap_or_default(),
-                    whole: vec![(group, cut)],
+                    synced_through: vec![(group, cut)],
                     wants_checkpoint: which < 4,
                 }),
                 1 => Message::Viewed(Viewed {
@@ -398,7 +398,7 @@ fn other() -> impl Strategy<Value = Message> {
             group,
             layer: Layer(layer),
             range,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         })
     });
     let collect = (holder(), group(), cursor(), cursor(), version()).prop_map(|(holder, group, from, to, above)| {
@@ -552,7 +552,7 @@ fn the_largest_messages_fit_the_frame() {
         holder,
         group: GroupIndex(0),
         layer: Layer(0),
-        range: BlockRange::whole(ChunkIndex(u32::MAX)),
+        range: BlockRange::full_chunk(ChunkIndex(u32::MAX)),
         source: CopySource::Resync,
         state: BlockState::ABSENT,
         table: TableNumber(0),
@@ -642,7 +642,7 @@ fn the_layout_on_the_wire_is_final() {
             bytes: blocks(1),
             checksums: vec![Checksum(0xdead_beef)].into(),
         },
-        puts_back: false,
+        is_undo: false,
     };
     let envelope = Envelope {
         correlation: Correlation(0x1122),
@@ -667,7 +667,7 @@ fn the_layout_of_a_copied_hole_is_final_and_it_is_a_hole() {
         holder,
         group: GroupIndex(1),
         layer: Layer(2),
-        range: BlockRange::whole(ChunkIndex(9)),
+        range: BlockRange::full_chunk(ChunkIndex(9)),
         source: CopySource::Resync,
         state: BlockState {
             content: Content::Zero,
@@ -720,7 +720,7 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         group: GroupIndex(1),
         layer: Layer(2),
         range: BlockRange::new(ChunkIndex(9), 5, 4).unwrap(),
-        why: CopySource::Resync,
+        source: CopySource::Resync,
         from: card(
             DeviceId {
                 uuid: DeviceUuid([0xab; 16]),

@@ -27,7 +27,7 @@ pub struct Views {
     pub proof: Box<TableProof>,
     /// For each listed group, the version through which the device's replica is synced. At most `GROUPS_PER_VOLUME_MAX`
     /// entries.
-    pub whole: Vec<(GroupIndex, Version)>,
+    pub synced_through: Vec<(GroupIndex, Version)>,
     /// Requests that the device write a checkpoint soon. The response does not wait for it.
     pub wants_checkpoint: bool,
 }
@@ -46,7 +46,7 @@ impl Views {
         self.holder.encode(out);
         out.put_u32(self.number.0);
         out.put_u32(self.wants_checkpoint.into());
-        put_group_versions(out, &self.whole);
+        put_group_versions(out, &self.synced_through);
         self.table.encode(out);
         out.put_bytes(&self.proof.to_bytes());
         DataPart::new()
@@ -58,14 +58,14 @@ impl Views {
         let number = TableNumber(reader.u32()?);
         let wants_checkpoint = reader.bool("checkpoint")?;
         reader.zeroes(3)?;
-        let whole = get_group_versions(reader)?;
+        let synced_through = get_group_versions(reader)?;
         let table = ViewTable::decode(reader)?;
         Ok(Views {
             holder,
             number,
             table,
             proof: TableProof::decode(reader)?,
-            whole,
+            synced_through,
             wants_checkpoint,
         })
     }
@@ -86,7 +86,7 @@ pub(super) fn get_group_versions(reader: &mut Reader<'_>) -> Result<Vec<(GroupIn
         .collect()
 }
 
-/// Response to `Views`: the table is durable, as are the marks in [`Views::whole`] for the replicas that the device
+/// Response to `Views`: the table is durable, as are the marks in [`Views::synced_through`] for the replicas that the device
 /// has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Viewed {
@@ -128,7 +128,7 @@ impl Viewed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Blocks {
     /// All blocks visible in the view, including inherited ones.
-    Shown,
+    Visible,
     /// Only blocks written in the view itself; the others are reported as never written (rule V13). A device whose view
     /// table has a different number rejects the request (rule V16).
     Born(TableNumber),
@@ -137,7 +137,7 @@ pub enum Blocks {
 impl Blocks {
     pub(super) fn encode(self, out: &mut Vec<u8>) {
         let (born, number) = match self {
-            Blocks::Shown => (0, 0),
+            Blocks::Visible => (0, 0),
             Blocks::Born(number) => (1, number.0),
         };
         out.put_u32(born);
@@ -146,7 +146,7 @@ impl Blocks {
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Blocks, DecodeError> {
         match (reader.u32()?, reader.u32()?) {
-            (0, 0) => Ok(Blocks::Shown),
+            (0, 0) => Ok(Blocks::Visible),
             (1, number) => Ok(Blocks::Born(TableNumber(number))),
             _ => Err(DecodeError::Invalid("blocks")),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
+use super::{Holder, check_blocks_bounded, data_of_blocks, get_location, no_data, put_location};
 use crate::checksum::{Checksum, Checksums};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
@@ -40,7 +40,7 @@ pub struct Write {
     pub data: WriteData,
     /// True if this write restores the old content after a write that failed for lack of space. A full device then uses
     /// its reserve.
-    pub puts_back: bool,
+    pub is_undo: bool,
 }
 
 impl Write {
@@ -54,7 +54,7 @@ impl Write {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        put_place(out, self.group, self.layer, self.range);
+        put_location(out, self.group, self.layer, self.range);
         out.put_u64(self.version.to_bits());
         out.put_u64(self.stable.to_bits());
         let (kind, data) = match &self.data {
@@ -63,7 +63,7 @@ impl Write {
             WriteData::Discard => (3, DataPart::new()),
         };
         out.put_u8(kind);
-        out.put_u8(self.puts_back.into());
+        out.put_u8(self.is_undo.into());
         out.put_bytes(&[0; 6]);
         if let WriteData::Data { bytes, checksums } = &self.data {
             assert_eq!(bytes.len(), self.range.bytes(), "content of {}", self.range);
@@ -80,7 +80,7 @@ impl Write {
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Write, DecodeError> {
         let holder = Holder::decode(reader)?;
-        let (group, layer, range) = get_place(reader)?;
+        let (group, layer, range) = get_location(reader)?;
         let version = Version::from_bits(reader.u64()?);
         let stable = Version::from_bits(reader.u64()?);
         if version.generation() != holder.generation {
@@ -110,7 +110,7 @@ impl Write {
             version,
             stable,
             data,
-            puts_back,
+            is_undo: puts_back,
         })
     }
 }

@@ -37,7 +37,7 @@ use crate::time::Time;
 
 /// Result of checking whether a seal can be acknowledged, with the reason if it can't.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Opening {
+pub enum OpenStatus {
     /// The seal can be acknowledged, and requests of its generation are served from now on.
     Open,
     /// The seal is not durable yet.
@@ -128,8 +128,8 @@ impl ReplicaRules {
     }
 
     /// Records the start of an admitted request from `holder` that modifies data. Must be paired with a call to
-    /// [`ended`](Self::ended).
-    pub fn accepted(&mut self, holder: Holder) {
+    /// [`end_request`](Self::end_request).
+    pub fn begin_request(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was admitted");
         let (count, generation) = &mut rules.accepted;
         // A generation opens only when no request of a lower one is in flight, so one counter is enough.
@@ -143,15 +143,15 @@ impl ReplicaRules {
     }
 
     /// Records that a request passed to `accepted` has finished, successfully or not, and can have no further effect.
-    pub fn ended(&mut self, holder: Holder) {
+    pub fn end_request(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was accepted");
         rules.accepted.0 = rules.accepted.0.checked_sub(1).expect("it was accepted");
     }
 
     /// Checks whether the seal of `holder` can be acknowledged now. If so, starts serving its generation.
-    pub fn open(&mut self, now: Time, holder: Holder) -> Opening {
-        let opening = self.opening(now, holder);
-        if opening == Opening::Open {
+    pub fn open(&mut self, now: Time, holder: Holder) -> OpenStatus {
+        let opening = self.open_status(now, holder);
+        if opening == OpenStatus::Open {
             let rules = self.volumes.get_mut(&holder.volume).expect("it was sealed before");
             rules.fence.open(holder.generation);
             self.grants.begin(holder);
@@ -159,24 +159,24 @@ impl ReplicaRules {
         opening
     }
 
-    fn opening(&self, now: Time, holder: Holder) -> Opening {
+    fn open_status(&self, now: Time, holder: Holder) -> OpenStatus {
         let Some(rules) = self.volumes.get(&holder.volume) else {
-            return Opening::NotDurable;
+            return OpenStatus::NotDurable;
         };
         let seen = rules.fence.seen();
         let (accepted, accepted_under) = rules.accepted;
         if holder.generation < seen {
-            return Opening::Fenced(seen);
+            return OpenStatus::Fenced(seen);
         }
         if rules.fence.durable() < holder.generation && !self.planted.is(Planted::SealNotDurable) {
-            return Opening::NotDurable;
+            return OpenStatus::NotDurable;
         }
         if accepted > 0 && accepted_under < holder.generation && !self.planted.is(Planted::WritesOvertakeSeal) {
-            return Opening::InFlight(accepted);
+            return OpenStatus::InFlight(accepted);
         }
         match self.grants.blocks_until(now, holder) {
-            Some(until) if !self.planted.is(Planted::GrantIgnored) => Opening::Granted(until),
-            _ => Opening::Open,
+            Some(until) if !self.planted.is(Planted::GrantIgnored) => OpenStatus::Granted(until),
+            _ => OpenStatus::Open,
         }
     }
 

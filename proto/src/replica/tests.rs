@@ -22,7 +22,7 @@ fn fresh() -> ReplicaRules {
 fn take(rules: &mut ReplicaRules, now: Time, generation: u32) {
     assert_eq!(rules.seal(holder(generation)), SealStep::MakeDurable);
     rules.made_durable(holder(generation));
-    assert_eq!(rules.open(now, holder(generation)), Opening::Open);
+    assert_eq!(rules.open(now, holder(generation)), OpenStatus::Open);
 }
 
 #[test]
@@ -44,9 +44,9 @@ fn a_seal_fences_at_once_and_serves_only_when_it_is_durable() {
     assert_eq!(rules.seal(holder(2)), SealStep::MakeDurable);
     assert_eq!(rules.admit(holder(1)), Err(Refusal::Fenced(holder(2).generation)));
     assert_eq!(rules.admit(holder(2)), Err(Refusal::NotSealed));
-    assert_eq!(rules.open(at(0), holder(2)), Opening::NotDurable);
+    assert_eq!(rules.open(at(0), holder(2)), OpenStatus::NotDurable);
     rules.made_durable(holder(2));
-    assert_eq!(rules.open(at(0), holder(2)), Opening::Open);
+    assert_eq!(rules.open(at(0), holder(2)), OpenStatus::Open);
     assert_eq!(rules.admit(holder(2)), Ok(()));
 }
 
@@ -54,15 +54,15 @@ fn a_seal_fences_at_once_and_serves_only_when_it_is_durable() {
 fn a_seal_waits_for_writes_that_were_accepted_before_it() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
-    rules.accepted(holder(1));
-    rules.accepted(holder(1));
+    rules.begin_request(holder(1));
+    rules.begin_request(holder(1));
     rules.seal(holder(2));
     rules.made_durable(holder(2));
-    assert_eq!(rules.open(at(1), holder(2)), Opening::InFlight(2));
-    rules.ended(holder(1));
-    assert_eq!(rules.open(at(1), holder(2)), Opening::InFlight(1));
-    rules.ended(holder(1));
-    assert_eq!(rules.open(at(1), holder(2)), Opening::Open);
+    assert_eq!(rules.open(at(1), holder(2)), OpenStatus::InFlight(2));
+    rules.end_request(holder(1));
+    assert_eq!(rules.open(at(1), holder(2)), OpenStatus::InFlight(1));
+    rules.end_request(holder(1));
+    assert_eq!(rules.open(at(1), holder(2)), OpenStatus::Open);
 }
 
 #[test]
@@ -72,14 +72,14 @@ fn a_seal_waits_until_the_older_holders_grant_has_run_out() {
     assert!(rules.grant(at(100), holder(1)));
     rules.seal(holder(2));
     rules.made_durable(holder(2));
-    assert_eq!(rules.open(at(100), holder(2)), Opening::Granted(at(1100)));
+    assert_eq!(rules.open(at(100), holder(2)), OpenStatus::Granted(at(1100)));
     assert!(!rules.grant(at(500), holder(1)), "a fenced holder gets no more");
     assert!(
         !rules.grant(at(500), holder(2)),
         "nor does one that has not been let in"
     );
-    assert_eq!(rules.open(at(1099), holder(2)), Opening::Granted(at(1100)));
-    assert_eq!(rules.open(at(1100), holder(2)), Opening::Open);
+    assert_eq!(rules.open(at(1099), holder(2)), OpenStatus::Granted(at(1100)));
+    assert_eq!(rules.open(at(1100), holder(2)), OpenStatus::Open);
     assert!(rules.grant(at(1100), holder(2)));
 }
 
@@ -92,7 +92,7 @@ fn a_release_ends_the_grant_and_none_is_given_after_it() {
     assert!(!rules.grant(at(1), holder(1)));
     rules.seal(holder(2));
     rules.made_durable(holder(2));
-    assert_eq!(rules.open(at(2), holder(2)), Opening::Open);
+    assert_eq!(rules.open(at(2), holder(2)), OpenStatus::Open);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_release_of_somebody_else_ends_nothing() {
     rules.release(holder(1));
     rules.seal(holder(3));
     rules.made_durable(holder(3));
-    assert_eq!(rules.open(at(1), holder(3)), Opening::Granted(at(1000)));
+    assert_eq!(rules.open(at(1), holder(3)), OpenStatus::Granted(at(1000)));
 }
 
 #[test]
@@ -115,13 +115,13 @@ fn a_grant_that_nobody_waited_for_still_holds_back_the_one_after() {
     assert!(rules.grant(at(0), holder(1)));
     rules.seal(holder(2));
     rules.made_durable(holder(2));
-    assert_eq!(rules.open(at(1), holder(2)), Opening::Granted(at(1000)));
+    assert_eq!(rules.open(at(1), holder(2)), OpenStatus::Granted(at(1000)));
     rules.seal(holder(3));
     rules.made_durable(holder(3));
-    assert_eq!(rules.open(at(2), holder(2)), Opening::Fenced(holder(3).generation));
-    assert_eq!(rules.open(at(2), holder(3)), Opening::Granted(at(1000)));
+    assert_eq!(rules.open(at(2), holder(2)), OpenStatus::Fenced(holder(3).generation));
+    assert_eq!(rules.open(at(2), holder(3)), OpenStatus::Granted(at(1000)));
     rules.release(holder(1));
-    assert_eq!(rules.open(at(3), holder(3)), Opening::Open);
+    assert_eq!(rules.open(at(3), holder(3)), OpenStatus::Open);
 }
 
 #[test]
@@ -132,10 +132,10 @@ fn after_a_restart_no_seal_is_answered_for_the_time_of_a_grant() {
     assert_eq!(rules.admit(holder(2)), Err(Refusal::NotSealed));
     // Also the same generation: its seal may have been held back by an older grant when the device stopped.
     assert_eq!(rules.seal(holder(2)), SealStep::Durable);
-    assert_eq!(rules.open(at(5001), holder(2)), Opening::Granted(at(6000)));
+    assert_eq!(rules.open(at(5001), holder(2)), OpenStatus::Granted(at(6000)));
     rules.release(holder(2));
-    assert_eq!(rules.open(at(5001), holder(2)), Opening::Granted(at(6000)));
-    assert_eq!(rules.open(at(6000), holder(2)), Opening::Open);
+    assert_eq!(rules.open(at(5001), holder(2)), OpenStatus::Granted(at(6000)));
+    assert_eq!(rules.open(at(6000), holder(2)), OpenStatus::Open);
 
     let other = Holder {
         volume: VolumeId(8),
@@ -143,5 +143,5 @@ fn after_a_restart_no_seal_is_answered_for_the_time_of_a_grant() {
     };
     assert_eq!(rules.seal(other), SealStep::MakeDurable);
     rules.made_durable(other);
-    assert_eq!(rules.open(start, other), Opening::Open, "it was never granted here");
+    assert_eq!(rules.open(start, other), OpenStatus::Open, "it was never granted here");
 }

@@ -16,7 +16,7 @@ use crate::descriptor::Descriptor;
 use crate::frame::Class;
 use crate::ids::{ClusterIncarnation, CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
 use crate::message::Message;
-use crate::tasks::{Task, TaskAnswer};
+use crate::tasks::{Task, TaskResponse};
 use crate::units::{BlockRange, ByteSize};
 
 /// Id that matches a device's response to its request. Chosen by the coordinator and never reused by it.
@@ -66,19 +66,23 @@ pub enum Operation {
 
 /// State of a block in the result of `Operation::List`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Listed {
+pub enum BlockChange {
     /// The block has not changed since the requested version.
-    Nothing,
+    Unchanged,
     /// The block was zeroed or discarded.
     Hole,
     /// The block has data, or its state is unknown.
     Data,
 }
 
-impl Listed {
+impl BlockChange {
     /// Classifies a block that a device has listed, by its content kind.
-    pub fn of(content: Content) -> Listed {
-        if content.is_hole() { Listed::Hole } else { Listed::Data }
+    pub fn of(content: Content) -> BlockChange {
+        if content.is_hole() {
+            BlockChange::Hole
+        } else {
+            BlockChange::Data
+        }
     }
 }
 
@@ -120,7 +124,7 @@ pub enum Outcome {
     /// unknown state count as data.
     Status(Vec<(u32, bool)>),
     /// Result of `Operation::List`: consecutive runs covering the range, as (block count, state).
-    Listed(Vec<(u32, Listed)>),
+    Listed(Vec<(u32, BlockChange)>),
     /// Result of `Operation::Confirm`: no newer holder has completed an operation.
     Confirmed,
     /// The read-ahead was skipped and returned no data.
@@ -146,7 +150,7 @@ pub enum OpError {
     /// No member can read the newest version of a block (rule 37). The rest of the range may be readable.
     Damaged,
     /// The attachment has exhausted its write numbers, and was not replaced by a new attachment in time.
-    UsedUp,
+    SeqExhausted,
 }
 
 /// Input to the `Coordinator` state machine.
@@ -204,14 +208,14 @@ pub enum Event {
         /// The damaged blocks, as a bounded number of runs.
         runs: Vec<(Layer, BlockRange)>,
     },
-    /// Sets the throttling of background copies. The initial value is [`Pace::Free`].
+    /// Sets the throttling of background copies. The initial value is [`Pace::Unlimited`].
     Pace(Pace),
     /// Meta has newer group configurations, which the coordinator should query.
-    Look,
+    ConfigsChanged,
     /// The result of [`Action::Meta`].
-    Meta(MetaTold),
+    Meta(MetaQueryResult),
     /// A device's response to a request sent on the current connection.
-    Answer {
+    Response {
         device: DeviceId,
         request: RequestId,
         /// Whether the response carries a read grant (a lease for reading).
@@ -245,7 +249,7 @@ pub enum Action {
     /// flight at a time.
     Meta(MetaQuery),
     /// Send the response to a task to the meta leader. Delivery need not be reliable.
-    Answer(TaskAnswer),
+    TaskResponse(TaskResponse),
     /// Read from this clone's origin snapshot. The owner must respond with exactly one [`Event::Origin`].
     ReadOrigin {
         /// Id to pass back with the result.
@@ -277,7 +281,7 @@ pub enum Action {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Renewal {
     /// A group has used half of its write numbers. The renewal can wait for a moment when it does not delay guests.
-    NumbersEnd,
+    SeqRunningOut,
     /// A group is not served, and members that this attachment ignores have returned. Guest I/O waits for the next
     /// attachment (rule 47).
     MembersReturned,
@@ -290,11 +294,11 @@ pub enum Renewal {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MetaQuery {
     /// Query the group configurations and the most recently granted generation.
-    Look,
+    GetConfigs,
     /// Commit these configuration changes. Idempotent.
     Change(Vec<ConfigChange>),
     /// Commit this change to the volume's snapshot or clone state. Whether it is committed or rejected, the response is
-    /// an [`Event::Lineage`] followed by the result of a subsequent [`Look`](Self::Look).
+    /// an [`Event::Lineage`] followed by the result of a subsequent [`GetConfigs`](Self::GetConfigs).
     Amend(Amendment),
 }
 
@@ -312,13 +316,13 @@ pub struct ConfigChange {
 
 /// Meta's response to a `MetaQuery`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MetaTold {
+pub enum MetaQueryResult {
     /// No response arrived, so the outcome is unknown.
     Unreachable,
     /// A newer generation was granted. This request changed nothing; an earlier one may have.
     Superseded(Generation),
-    /// The response to [`MetaQuery::Look`].
-    Looked {
+    /// The response to [`MetaQuery::GetConfigs`].
+    Configs {
         /// The most recently granted generation.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
@@ -338,7 +342,7 @@ pub enum ChangeOutcome {
         /// The group's current committed configuration.
         config: GroupConfig,
         /// Human-readable reason for the rejection.
-        words: String,
+        reason: String,
     },
 }
 
@@ -456,7 +460,7 @@ pub enum Notice {
     CaughtUp { group: GroupIndex, device: DeviceId },
     /// A device reconnected with fewer commits than it had acknowledged. It is compared with the others before being
     /// used again (rule 27).
-    Forgot {
+    LostCommits {
         device: DeviceId,
         /// Highest commit sequence that the device had acknowledged.
         expected: CommitSeq,
@@ -484,13 +488,13 @@ pub enum Notice {
         /// The member that has the blocks.
         from: DeviceId,
         /// Error message from the fetching member.
-        words: String,
+        message: String,
     },
     /// A member unexpectedly rejected a request.
     Refused {
         device: DeviceId,
         /// Error message from the device.
-        words: String,
+        message: String,
     },
     /// A new group configuration was committed.
     Configured {
@@ -505,7 +509,7 @@ pub enum Notice {
     ChangeRefused {
         group: GroupIndex,
         /// Error message from meta.
-        words: String,
+        message: String,
     },
     /// Flattening of a clone is stalled, because this range of its origin can't be read.
     OriginUnreadable(BlockRange),
@@ -543,7 +547,7 @@ impl fmt::Display for Notice {
                  backup has these blocks"
             ),
             Notice::CaughtUp { group, device } => write!(f, "group {group}: {device} holds everything again"),
-            Notice::Forgot {
+            Notice::LostCommits {
                 device,
                 expected,
                 found,
@@ -562,12 +566,12 @@ impl fmt::Display for Notice {
                 f,
                 "group {group}: {blocks} damaged blocks of {device} were written anew from another replica"
             ),
-            Notice::NotFetched { device, from, words } => write!(
+            Notice::NotFetched { device, from, message } => write!(
                 f,
-                "{device} can't read from {from} ({words}): copies between them go through this client for a while; check \
+                "{device} can't read from {from} ({message}): copies between them go through this client for a while; check \
                  the network between their nodes"
             ),
-            Notice::Refused { device, words } => write!(f, "{device} refused a request: {words}"),
+            Notice::Refused { device, message } => write!(f, "{device} refused a request: {message}"),
             Notice::Configured {
                 group,
                 epoch,
@@ -582,10 +586,10 @@ impl fmt::Display for Notice {
                 }
                 Ok(())
             }
-            Notice::ChangeRefused { group, words } => {
+            Notice::ChangeRefused { group, message } => {
                 write!(
                     f,
-                    "group {group}: the metadata servers refused a change of its members: {words}"
+                    "group {group}: the metadata servers refused a change of its members: {message}"
                 )
             }
             Notice::OriginUnreadable(range) => write!(

@@ -23,14 +23,14 @@ pub struct GroupConfig {
     /// The replica move in progress, if any (rule 35).
     pub moving: Option<Move>,
     /// Cluster incarnation and recovery history of this configuration.
-    pub origin: Origin,
+    pub origin: Provenance,
     /// The root's signature of the configuration. Meta provides it only to clients that may seal.
     pub proof: Option<Box<ConfigProof>>,
 }
 
 /// Provenance of a group configuration with respect to metadata recoveries (rule M5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Origin {
+pub struct Provenance {
     /// Cluster incarnation that committed the configuration.
     pub incarnation: ClusterIncarnation,
     /// Epoch found by the group's first metadata recovery; 0 if there was none.
@@ -39,7 +39,7 @@ pub struct Origin {
     pub loss_accepted: bool,
 }
 
-impl Origin {
+impl Provenance {
     /// Returns true if the group has been through a metadata recovery.
     pub fn is_recovered(&self) -> bool {
         self.found.0 != 0
@@ -53,10 +53,10 @@ impl Origin {
     }
 
     /// Decodes the output of [`encode`](Self::encode).
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Origin, DecodeError> {
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Provenance, DecodeError> {
         let incarnation = ClusterIncarnation(reader.u64()?);
         let found = Epoch(reader.u64()?);
-        Ok(Origin {
+        Ok(Provenance {
             incarnation,
             found,
             loss_accepted: reader.bool("loss accepted")?,
@@ -80,7 +80,7 @@ impl GroupConfig {
     pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24 + 1 + ConfigProof::BYTES;
 
     /// Returns the ordering key for configurations of the same group: a higher value is newer.
-    pub fn age(&self) -> (ClusterIncarnation, Epoch) {
+    pub fn order_key(&self) -> (ClusterIncarnation, Epoch) {
         (self.origin.incarnation, self.epoch)
     }
 
@@ -103,10 +103,10 @@ impl GroupConfig {
         }
     }
 
-    /// Decodes a configuration. Checks only the list lengths; [`problem`](Self::problem) validates their content.
+    /// Decodes a configuration. Checks only the list lengths; [`validation_error`](Self::validation_error) validates their content.
     pub fn decode(reader: &mut Reader<'_>) -> Result<GroupConfig, DecodeError> {
         let epoch = Epoch(reader.u64()?);
-        let origin = Origin::decode(reader)?;
+        let origin = Provenance::decode(reader)?;
         let mut list = |limit| -> Result<Vec<DeviceId>, DecodeError> {
             let count = reader.count("devices", limit)?;
             let device = |_| {
@@ -137,18 +137,18 @@ impl GroupConfig {
     }
 
     /// Iterates over the in-sync, joining and stale devices, in this order. Excludes the rescue set.
-    pub fn named(&self) -> impl Iterator<Item = DeviceId> {
+    pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         let named = self.in_sync.iter().chain(&self.joining).chain(&self.stale);
         named.copied()
     }
 
     /// Returns true if `device` is in the in-sync, joining or stale set.
-    pub fn names(&self, device: DeviceId) -> bool {
-        self.named().any(|named| named == device)
+    pub fn has_device(&self, device: DeviceId) -> bool {
+        self.devices().any(|named| named == device)
     }
 
     /// Validates the configuration. Returns the reason why a group can't be served with it, or `None` if it is valid.
-    pub fn problem(&self) -> Option<&'static str> {
+    pub fn validation_error(&self) -> Option<&'static str> {
         if self.in_sync.is_empty() {
             return Some("its in-sync set is empty");
         }

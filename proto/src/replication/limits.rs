@@ -41,9 +41,9 @@ pub struct ReplicationLimits {
     pub refused_timeout: Duration,
     /// Minimum time to wait at attach for an unresponsive member. The wait is four times as long as the other members
     /// took.
-    pub silent_timeout_min: Duration,
+    pub unresponsive_timeout_min: Duration,
     /// Maximum time that guests wait at attach for an unresponsive member.
-    pub silent_timeout_max: Duration,
+    pub unresponsive_timeout_max: Duration,
     /// Time to wait at attach for a connected member that has not acknowledged the seal. It may be waiting for an older
     /// holder's read grants to expire (rule 8).
     pub seal_timeout: Duration,
@@ -68,7 +68,7 @@ pub struct ReplicationLimits {
     /// Replaces `eject_after` for a member whose dirty map has overflowed and is no longer exact.
     pub eject_inexact_after: Duration,
     /// Time for which a member must be free of trouble to count as healthy again.
-    pub well_after: Duration,
+    pub healthy_after: Duration,
     /// Initial backoff before an ejected member may rejoin. It doubles with each ejection.
     pub rejoin_min: Duration,
     /// Maximum backoff before an ejected member may rejoin. Staying in sync for longer than this resets the backoff to
@@ -110,8 +110,8 @@ impl ReplicationLimits {
         queued_max: 4096,
         grant_trusted: Duration::from_millis(READ_GRANT_TRUSTED_MS),
         refused_timeout: Duration::from_millis(100),
-        silent_timeout_min: Duration::from_millis(100),
-        silent_timeout_max: Duration::from_millis(300),
+        unresponsive_timeout_min: Duration::from_millis(100),
+        unresponsive_timeout_max: Duration::from_millis(300),
         seal_timeout: Duration::from_millis(READ_GRANT_MS + 300),
         early_after: Duration::from_millis(250),
         reconcile_timeout: Duration::from_millis(500),
@@ -122,7 +122,7 @@ impl ReplicationLimits {
         slow_needed_min: Duration::from_secs(1),
         eject_after: Duration::from_secs(10),
         eject_inexact_after: Duration::from_secs(1),
-        well_after: Duration::from_secs(1),
+        healthy_after: Duration::from_secs(1),
         rejoin_min: Duration::from_secs(1),
         rejoin_max: Duration::from_secs(600),
         joining_groups_max: 2,
@@ -237,8 +237,8 @@ planted! {
     resync_by_highest: ResyncByHighest,
     joiner_counted: JoinerCounted,
     propose_before_repair: ProposeBeforeRepair,
-    unvouched_read: StaleReadAfterTakeOver,
-    answer_unverified: AnswerUnverified,
+    unconfirmed_read: StaleReadAfterTakeOver,
+    respond_unverified: AnswerUnverified,
     lost_too_early: LostTooEarly,
     found_stays_lost: FoundStaysLost,
     only_copy_swapped: OnlyCopySwapped,
@@ -250,11 +250,11 @@ planted! {
     no_write_back: NoWriteBack,
     early_read_of_one: EarlyReadOfOne,
     open_write_not_compared: OpenWriteNotCompared,
-    joiner_told_stable: JoinerToldStable,
+    joiner_sent_stable: JoinerToldStable,
     old_watermark_trusted: OldWatermarkTrusted,
-    whole_rejoin: WholeRejoin,
+    full_rejoin: WholeRejoin,
     impatient: Impatient,
-    answer_without_config: AnswerWithoutConfig,
+    respond_without_config: AnswerWithoutConfig,
     write_before_describe: WriteBeforeDescribe,
     new_group_below_cut: NewGroupBelowCut,
     new_group_unannounced: NewGroupUnannounced,

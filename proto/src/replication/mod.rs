@@ -12,12 +12,12 @@ pub mod limits;
 mod lineage;
 
 pub use api::{
-    Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, Listed, MemberRole, MemberStatus, MetaQuery,
-    MetaTold, Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
+    Action, BlockChange, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, MemberRole, MemberStatus,
+    MetaQuery, MetaQueryResult, Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
 };
 pub use attachment::Coordinator;
-pub use attachment::pace::{GuestLoad, Pace, SMALL_BLOCKS_MAX, Tally};
-pub use config::{Grant, GroupConfig, Move, Origin, VolumeSettings};
+pub use attachment::pace::{GuestLoad, OpStats, Pace, SMALL_BLOCKS_MAX};
+pub use config::{Grant, GroupConfig, Move, Provenance, VolumeSettings};
 pub use limits::ReplicationLimits;
 pub use lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
 

@@ -10,13 +10,13 @@ use crate::limits::SECTOR_BYTES;
 pub struct ParseByteSizeError {
     text: String,
     /// Set if the text is a valid number but not a whole number of bytes: the value rounded down.
-    whole_bytes: Option<u64>,
+    rounded_bytes: Option<u64>,
 }
 
 impl fmt::Display for ParseByteSizeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = &self.text;
-        match self.whole_bytes {
+        match self.rounded_bytes {
             Some(bytes) => write!(
                 f,
                 "`{text}` is no whole number of bytes: write {}",
@@ -46,9 +46,9 @@ impl std::str::FromStr for ByteSize {
     type Err = ParseByteSizeError;
 
     fn from_str(text: &str) -> Result<ByteSize, ParseByteSizeError> {
-        let error = |whole_bytes| ParseByteSizeError {
+        let error = |rounded_bytes| ParseByteSizeError {
             text: text.to_string(),
-            whole_bytes,
+            rounded_bytes,
         };
         let (numerator, denominator) = fraction(&text.trim().to_ascii_lowercase()).ok_or_else(|| error(None))?;
         let bytes = u64::try_from(numerator / denominator).map_err(|_| error(None))?;
@@ -66,9 +66,9 @@ fn fraction(text: &str) -> Option<(u128, u128)> {
         text.find(|c: char| !c.is_ascii_digit() && c != '.')
             .unwrap_or(text.len()),
     );
-    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
+    let (integer, decimals) = number.split_once('.').unwrap_or((number, ""));
     let decimals = decimals.trim_end_matches('0');
-    let digits: u128 = format!("{whole}{decimals}").parse().ok()?;
+    let digits: u128 = format!("{integer}{decimals}").parse().ok()?;
     let (unit, exponent) = match suffix.strip_prefix('e').map(str::parse::<i32>) {
         Some(Ok(exponent)) => (1, exponent),
         _ => (unit(suffix.trim_start())?, 0),

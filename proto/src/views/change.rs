@@ -1,6 +1,6 @@
 //! Operations that change a view table. Changes made by meta raise the revision; changes made by a holder keep it.
 
-use super::{Kept, Span, View, ViewTable, position};
+use super::{Span, View, ViewTable, Visibility, position};
 use crate::ids::{Layer, TableRevision, Version};
 use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 
@@ -30,13 +30,13 @@ impl ViewTable {
     pub fn close_head(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         Ok(self
             .draft()
-            .open(number, cut, self.head(), Kept::No)?
+            .open(number, cut, self.head(), Visibility::Hidden)?
             .finish(self.revision()))
     }
 
     /// Reverts [`close_head`](Self::close_head) by removing the uncommitted view. Returns an unchanged copy if there is
     /// none.
-    pub fn give_up(&self) -> ViewTable {
+    pub fn abort_attempt(&self) -> ViewTable {
         let Some(closed) = self.uncommitted() else {
             return self.clone();
         };
@@ -53,7 +53,7 @@ impl ViewTable {
     /// # Errors
     /// See [`close_head`](Self::close_head).
     pub fn snapshot(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
-        self.revise(self.draft().open(number, cut, self.head(), Kept::Yes)?)
+        self.revise(self.draft().open(number, cut, self.head(), Visibility::Visible)?)
     }
 
     /// Rolls back to the snapshot `to`: commits the head as a snapshot at `cut`, and opens a new head with layer
@@ -67,7 +67,7 @@ impl ViewTable {
         if self.dead_spans() >= DEAD_SPANS_MAX {
             return Err(TableError::TooMany);
         }
-        self.revise(self.draft().open(number, cut, to, Kept::Yes)?)
+        self.revise(self.draft().open(number, cut, to, Visibility::Visible)?)
     }
 
     /// Deletes a snapshot. One with several children remains as a hidden view until only one child is left (rule V4).
@@ -77,7 +77,7 @@ impl ViewTable {
     /// The layer is not a snapshot.
     pub fn delete(&self, snapshot: Layer) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
-        draft.views[self.find_snapshot(snapshot)?].kept = Kept::No;
+        draft.views[self.find_snapshot(snapshot)?].visibility = Visibility::Hidden;
         let mut next = Some(snapshot);
         while let Some(view) = next {
             next = draft.remove_if_unused(view);
@@ -91,7 +91,11 @@ impl ViewTable {
     /// The layer is not a snapshot.
     pub fn set_cloned(&self, snapshot: Layer, has_clones: bool) -> Result<ViewTable, TableError> {
         let mut draft = self.draft();
-        draft.views[self.find_snapshot(snapshot)?].kept = if has_clones { Kept::WithClones } else { Kept::Yes };
+        draft.views[self.find_snapshot(snapshot)?].visibility = if has_clones {
+            Visibility::WithClones
+        } else {
+            Visibility::Visible
+        };
         if draft.views == self.views() {
             Ok(self.clone())
         } else {
@@ -133,7 +137,7 @@ impl ViewTable {
     }
 
     fn find_snapshot(&self, layer: Layer) -> Result<usize, TableError> {
-        let is_snapshot = |at: &usize| layer != self.head() && self.views()[*at].kept != Kept::No;
+        let is_snapshot = |at: &usize| layer != self.head() && self.views()[*at].visibility != Visibility::Hidden;
         position(self.views(), layer)
             .filter(is_snapshot)
             .ok_or(TableError::NoSnapshot(layer))
@@ -159,7 +163,7 @@ struct Draft {
 }
 
 impl Draft {
-    fn open(mut self, number: Layer, cut: Version, parent: Layer, kept: Kept) -> Result<Draft, TableError> {
+    fn open(mut self, number: Layer, cut: Version, parent: Layer, kept: Visibility) -> Result<Draft, TableError> {
         if self.views.len() >= VIEWS_MAX || self.spans.len() >= SPANS_MAX {
             return Err(TableError::TooMany);
         }
@@ -176,8 +180,14 @@ impl Draft {
             last_version: cut,
             view: Some(head.layer),
         };
-        self.views
-            .extend([View { cut, kept, ..head }, View::head(number, Some(parent))]);
+        self.views.extend([
+            View {
+                cut,
+                visibility: kept,
+                ..head
+            },
+            View::head(number, Some(parent)),
+        ]);
         self.spans.extend([closed, Span::of_head(number)]);
         Ok(self)
     }
@@ -185,10 +195,14 @@ impl Draft {
     /// Removes the view `layer` if it is hidden and has at most one child. Returns its parent if it was removed.
     fn remove_if_unused(&mut self, layer: Layer) -> Option<Layer> {
         let at = position(&self.views, layer)?;
-        let View { parent, kept, .. } = self.views[at];
+        let View {
+            parent,
+            visibility: kept,
+            ..
+        } = self.views[at];
         let mut children = self.views.iter_mut().filter(|view| view.parent == Some(layer));
         let heir = children.next();
-        if kept != Kept::No || children.next().is_some() {
+        if kept != Visibility::Hidden || children.next().is_some() {
             return None;
         }
         for span in self.spans.iter_mut().filter(|span| span.view == Some(layer)) {

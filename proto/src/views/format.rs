@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Kept, Parts, Span, StampedTable, TableStamp, View, ViewTable, position};
+use super::{Parts, Span, StampedTable, TableStamp, View, ViewTable, Visibility, position};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{Generation, Layer, TableNumber, TableRevision, Version};
 use crate::limits::{SPANS_MAX, VIEWS_MAX};
@@ -48,7 +48,7 @@ impl ViewTable {
             out.put_u32(view.layer.0);
             out.put_u32(view.parent.map_or(u32::MAX, |parent| parent.0));
             out.put_u64(view.cut.to_bits());
-            out.put_u8(view.kept as u8);
+            out.put_u8(view.visibility as u8);
         }
         for span in self.spans() {
             out.put_u32(span.last_layer.0);
@@ -120,10 +120,10 @@ fn get_view(reader: &mut Reader<'_>) -> Result<View, DecodeError> {
         layer: Layer(reader.u32()?),
         parent: get_optional_layer(reader)?,
         cut: Version::from_bits(reader.u64()?),
-        kept: match reader.u8()? {
-            0 => Kept::No,
-            1 => Kept::Yes,
-            2 => Kept::WithClones,
+        visibility: match reader.u8()? {
+            0 => Visibility::Hidden,
+            1 => Visibility::Visible,
+            2 => Visibility::WithClones,
             _ => return Err(DecodeError::Invalid("kept")),
         },
     })
@@ -147,7 +147,7 @@ fn are_views_valid(views: &[View]) -> bool {
         && views.iter().enumerate().all(has_parent)
         && views
             .last()
-            .is_some_and(|head| head.layer != Layer::HEAD && head.kept == Kept::Yes)
+            .is_some_and(|head| head.layer != Layer::HEAD && head.visibility == Visibility::Visible)
 }
 
 /// Returns true if `spans` satisfy the table's invariants. `views` must already have been validated.

@@ -53,18 +53,18 @@ pub struct View {
     pub parent: Option<Layer>,
     /// The highest version visible in this view. The head has [`Version::MAX`].
     pub cut: Version,
-    /// Whether the view is visible to users or only retained internally. The head has [`Kept::Yes`].
-    pub kept: Kept,
+    /// Whether the view is visible to users or only retained internally. The head has [`Visibility::Visible`].
+    pub visibility: Visibility,
 }
 
 /// Whether a view is visible to users or only retained internally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Kept {
+pub enum Visibility {
     /// Hidden: the snapshot is not committed yet, or it was deleted but still has several children (rule V4).
-    No = 0,
+    Hidden = 0,
     /// A user-visible snapshot, or the head.
-    Yes = 1,
+    Visible = 1,
     /// A snapshot that has clones.
     WithClones = 2,
 }
@@ -229,7 +229,7 @@ impl ViewTable {
     pub fn uncommitted(&self) -> Option<&View> {
         let parent = self.view(self.parent(self.head())?)?;
         let was_head = self.spans().iter().rev().nth(1)?.view == Some(parent.layer);
-        (parent.kept == Kept::No && was_head).then_some(parent)
+        (parent.visibility == Visibility::Hidden && was_head).then_some(parent)
     }
 
     /// Returns the committed snapshots, oldest first: all views except the head and an uncommitted attempt.
@@ -281,7 +281,7 @@ impl fmt::Debug for ViewTable {
                 f,
                 " {}{parent}{}",
                 view.layer,
-                if view.kept == Kept::No { "?" } else { "" }
+                if view.visibility == Visibility::Hidden { "?" } else { "" }
             )?;
         }
         f.write_str(" |")?;
@@ -299,7 +299,7 @@ impl View {
             layer,
             parent,
             cut: Version::MAX,
-            kept: Kept::Yes,
+            visibility: Visibility::Visible,
         }
     }
 }

@@ -24,7 +24,7 @@ fn a_deleted_snapshot_with_two_children_stays_until_one_line_is_gone() {
         "r4 0? 1(0) 3(1) 4(0) | 0/v0.10:0 2/v0.20:1 3/v0.30:3"
     );
     assert_eq!(table.common_ancestor(Layer(3), Layer(4)), Some(Layer(0)));
-    assert_eq!(table.give_up(), table);
+    assert_eq!(table.abort_attempt(), table);
     let table = table.delete(Layer(1)).unwrap();
     assert_eq!(format!("{table:?}"), "r5 0? 3(0) 4(0) | 0/v0.10:0 3/v0.30:3");
     let table = table.delete(Layer(3)).unwrap();
@@ -81,12 +81,12 @@ fn a_table_with_a_changed_byte_is_refused_or_takes_every_change() {
             continue;
         };
         assert_eq!(read.to_bytes(), bytes);
-        assert!(read.give_up().views().len() <= read.views().len());
+        assert!(read.abort_attempt().views().len() <= read.views().len());
         assert_eq!(read.close_spans().unwrap(), read, "it has snapshots");
         for view in read
             .views()
             .iter()
-            .filter(|view| view.kept != Kept::No && view.layer != read.head())
+            .filter(|view| view.visibility != Visibility::Hidden && view.layer != read.head())
         {
             read.delete(view.layer).unwrap();
         }
@@ -104,7 +104,7 @@ proptest! {
             let head = table.head();
             shown.get_mut(&head).unwrap().push(v(n));
             stored.push((head, v(n)));
-            prop_assert_eq!(&table.close_head(Layer(n), v(n)).unwrap().give_up(), &table);
+            prop_assert_eq!(&table.close_head(Layer(n), v(n)).unwrap().abort_attempt(), &table);
             let picked = *shown.keys().nth(pick % shown.len()).unwrap();
             table = match step {
                 0 => table.close_spans(),

@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::EndEntityCert;
 
 use crate::limits::CERTIFICATE_BYTES_MAX;
-use crate::{Credential, Distrust, Role, Roles, draw_key};
+use crate::{Credential, Role, Roles, TrustError, generate_key};
 
 /// DNS name included in every certificate, for TLS clients that verify host names.
 pub(crate) const DNS_NAME: &str = "cairn";
@@ -50,13 +50,13 @@ impl Claims {
     }
 
     /// Creates the claims that an owner of the cluster key issues to itself for the lifetime of one process.
-    pub(crate) fn self_made(name: &str, role: Role) -> Claims {
+    pub(crate) fn self_issued(name: &str, role: Role) -> Claims {
         Claims::new(&format!("{name}{SELF_MADE}"), &[role])
     }
 
     /// Whether an owner of the cluster key issued the certificate to itself. The metadata has no principal for such a
     /// certificate.
-    pub fn is_self_made(&self) -> bool {
+    pub fn is_self_issued(&self) -> bool {
         self.name.ends_with(SELF_MADE)
     }
 
@@ -104,16 +104,16 @@ impl Peer {
     /// left to [`Identity::check`](crate::Identity::check).
     ///
     /// # Errors
-    /// [`Distrust::ForeignCluster`] or [`Distrust::NotSigned`].
-    pub fn of(der: &[u8], cluster: ClusterId, roots: &Roots) -> Result<Peer, Distrust> {
+    /// [`TrustError::ForeignCluster`] or [`TrustError::NotSigned`].
+    pub fn of(der: &[u8], cluster: ClusterId, roots: &Roots) -> Result<Peer, TrustError> {
         if der.len() > CERTIFICATE_BYTES_MAX {
-            return Err(Distrust::NotSigned);
+            return Err(TrustError::NotSigned);
         }
         let der = CertificateDer::from(der);
-        let parsed = EndEntityCert::try_from(&der).map_err(|_| Distrust::NotSigned)?;
-        let (theirs, claims) = Claims::from_uris(parsed.valid_uri_names()).ok_or(Distrust::NotSigned)?;
+        let parsed = EndEntityCert::try_from(&der).map_err(|_| TrustError::NotSigned)?;
+        let (theirs, claims) = Claims::from_uris(parsed.valid_uri_names()).ok_or(TrustError::NotSigned)?;
         if theirs != cluster {
-            return Err(Distrust::ForeignCluster { ours: cluster, theirs });
+            return Err(TrustError::ForeignCluster { ours: cluster, theirs });
         }
         let issuer = roots.0.iter().find(|root| is_signed(&parsed, root));
         match PublicKey::from_spki(&parsed.subject_public_key_info()).zip(issuer) {
@@ -122,7 +122,7 @@ impl Peer {
                 claims,
                 issuer,
             }),
-            _ => Err(Distrust::NotSigned),
+            _ => Err(TrustError::NotSigned),
         }
     }
 }
@@ -236,7 +236,7 @@ impl Authority {
     /// Generates a key and returns a credential with a certificate for it. The credential lists no metadata server, and
     /// the key is not yet registered in the metadata.
     pub fn issue(&self, claims: &Claims, hosts: &[String]) -> Credential {
-        let key = draw_key();
+        let key = generate_key();
         Credential {
             cluster: self.cluster,
             meta: Vec::new(),
@@ -272,7 +272,7 @@ fn params(name: &str, key: PublicKey, expires_unix_s: Option<u64>) -> Certificat
 }
 
 /// Formats a Unix time as a UTC date, such as `2027-01-02`.
-pub(crate) fn day(unix_s: u64) -> String {
+pub(crate) fn format_date(unix_s: u64) -> String {
     let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.min(NEVER_UNIX_S));
     time.date().to_string()
 }
@@ -342,7 +342,7 @@ mod tests {
             changed[at] ^= 1;
             assert!(read(&changed).is_err(), "byte {at}");
         }
-        assert_eq!(read(&authority.root_certificate().0), Err(Distrust::NotSigned));
-        assert_eq!(day(1_798_848_000), "2027-01-02");
+        assert_eq!(read(&authority.root_certificate().0), Err(TrustError::NotSigned));
+        assert_eq!(format_date(1_798_848_000), "2027-01-02");
     }
 }

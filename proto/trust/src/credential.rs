@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::certificate::pem;
 use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
 use crate::secret_file::{self, SecretError};
-use crate::{Authority, Certificate, Claims, Peer, Role, RootStep, whole_file};
+use crate::{Authority, Certificate, Claims, Peer, Role, RootStep, atomic_file};
 
 const KEY_PREFIX: &str = "ed25519:";
 /// The DER bytes before the seed in an Ed25519 private key (RFC 8410, section 7).
@@ -181,9 +181,9 @@ impl Credential {
         match std::fs::symlink_metadata(path) {
             Ok(old) if old.is_file() && old.mode() & 0o037 == 0 => {
                 let group = (old.mode() & 0o040 != 0).then_some(old.gid());
-                whole_file::write_for(path, old.mode() & 0o640, (Some(old.uid()), group), &self.text())
+                atomic_file::write_with_owner(path, old.mode() & 0o640, (Some(old.uid()), group), &self.text())
             }
-            _ => whole_file::write(path, 0o600, &self.text()),
+            _ => atomic_file::write(path, 0o600, &self.text()),
         }
     }
 
@@ -203,8 +203,8 @@ impl Credential {
 
     /// Issues a credential with a fresh key and `role`, for the lifetime of one process. Returns `None` if this
     /// credential lacks the cluster key.
-    pub fn self_made(&self, role: Role) -> Option<Credential> {
-        let made = self.authority()?.issue(&Claims::self_made(&self.name, role), &[]);
+    pub fn self_issued(&self, role: Role) -> Option<Credential> {
+        let made = self.authority()?.issue(&Claims::self_issued(&self.name, role), &[]);
         Some(Credential {
             meta: self.meta.clone(),
             roots: self.roots.clone(),

@@ -8,24 +8,24 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
-use crate::certificate::day;
+use crate::certificate::format_date;
 use crate::limits::REVOKED_KNOWN_MAX;
-use crate::root::Part;
+use crate::root::Component;
 use crate::{Certificate, Claims, Credential, Peer, RootProgress, RootStep};
 
 /// The key of a process and the list of revoked keys. Clones share both, and all threads see each change.
 #[derive(Clone, Debug)]
 pub struct Identity {
     cluster: ClusterId,
-    parts: watch::Sender<Vec<Weak<Part>>>,
-    key: watch::Sender<Arc<OwnKey>>,
+    components: watch::Sender<Vec<Weak<Component>>>,
+    key: watch::Sender<Arc<LocalKey>>,
     revoked: watch::Sender<Arc<RevokedKeys>>,
     revoked_known: watch::Sender<bool>,
 }
 
 /// One of this process's keys, with its certificate. A connection keeps using the key that it was opened with.
 #[derive(Debug)]
-pub struct OwnKey {
+pub struct LocalKey {
     /// Fingerprint of the public key.
     pub fingerprint: Fingerprint,
     /// Claims in the key's certificate.
@@ -39,7 +39,7 @@ pub struct OwnKey {
     pub(crate) certified: Arc<CertifiedKey>,
 }
 
-impl OwnKey {
+impl LocalKey {
     /// Returns the root keys that the process trusted when it adopted this key or certificate.
     pub fn roots(&self) -> &Roots {
         &self.credential.roots
@@ -54,7 +54,7 @@ impl OwnKey {
         &self.credential.certificate
     }
 
-    fn of(credential: &Credential) -> Arc<OwnKey> {
+    fn of(credential: &Credential) -> Arc<LocalKey> {
         let Peer {
             fingerprint,
             claims,
@@ -62,7 +62,7 @@ impl OwnKey {
         } = credential.owner().expect("the credential is whole");
         let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&credential.pkcs8()[..]));
         let chain = vec![credential.certificate.0.clone().into()];
-        Arc::new(OwnKey {
+        Arc::new(LocalKey {
             fingerprint,
             claims,
             issuer,
@@ -85,8 +85,8 @@ impl Identity {
     pub fn new(credential: &Credential) -> Identity {
         Identity {
             cluster: credential.cluster,
-            parts: watch::Sender::default(),
-            key: watch::Sender::new(OwnKey::of(credential)),
+            components: watch::Sender::default(),
+            key: watch::Sender::new(LocalKey::of(credential)),
             revoked: watch::Sender::default(),
             revoked_known: watch::Sender::default(),
         }
@@ -107,7 +107,7 @@ impl Identity {
             let Some(next) = key.credential.refreshed(roots, certificate) else {
                 return false;
             };
-            *key = OwnKey::of(&next);
+            *key = LocalKey::of(&next);
             true
         });
     }
@@ -117,22 +117,22 @@ impl Identity {
     /// # Panics
     /// As [`new`](Self::new).
     pub fn replace(&self, credential: &Credential) {
-        self.key.send_replace(OwnKey::of(credential));
+        self.key.send_replace(LocalKey::of(credential));
     }
 
     /// Registers a component of this process, such as a thread, that must complete each step of a root key replacement
     /// before the process counts as having reached it. Dropping the result unregisters the component.
     pub fn progress(&self) -> RootProgress {
-        self.add_part(RootProgress::new(false))
+        self.add_component(RootProgress::new(false))
     }
 
     /// Like [`progress`](Self::progress), but registers the component that rewrites the credential file.
     pub fn file_progress(&self) -> RootProgress {
-        self.add_part(RootProgress::new(true))
+        self.add_component(RootProgress::new(true))
     }
 
-    fn add_part(&self, progress: RootProgress) -> RootProgress {
-        self.parts.send_modify(|parts| {
+    fn add_component(&self, progress: RootProgress) -> RootProgress {
+        self.components.send_modify(|parts| {
             parts.retain(|part| part.strong_count() > 0);
             parts.push(Arc::downgrade(&progress.0));
         });
@@ -142,7 +142,7 @@ impl Identity {
     /// Returns the step of the root key replacement that all registered components of the process have reached.
     pub fn step_reached(&self) -> RootStep {
         let own = self.key().step;
-        let parts = self.parts.borrow();
+        let parts = self.components.borrow();
         let is_reached = |step: &RootStep| {
             parts
                 .iter()
@@ -154,8 +154,8 @@ impl Identity {
 
     /// Whether a component that rewrites the credential file is registered, so that
     /// [`step_reached`](Self::step_reached) covers the file too.
-    pub fn keeps_file(&self) -> bool {
-        self.parts
+    pub fn has_file_component(&self) -> bool {
+        self.components
             .borrow()
             .iter()
             .filter_map(Weak::upgrade)
@@ -163,13 +163,13 @@ impl Identity {
     }
 
     /// The newest key of the process.
-    pub fn key(&self) -> Arc<OwnKey> {
+    pub fn key(&self) -> Arc<LocalKey> {
         self.key.borrow().clone()
     }
 
     /// Returns a receiver that is notified of each key [rotation](Self::rotate) and each step of a root key
     /// replacement.
-    pub fn watch_key(&self) -> watch::Receiver<Arc<OwnKey>> {
+    pub fn watch_key(&self) -> watch::Receiver<Arc<LocalKey>> {
         self.key.subscribe()
     }
 
@@ -180,7 +180,7 @@ impl Identity {
     /// unchanged.
     pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
         let old = self.key();
-        let new = OwnKey::of(credential);
+        let new = LocalKey::of(credential);
         let differs = new.fingerprint != old.fingerprint;
         let is_signed = !differs || old.roots().0.contains(&new.issuer);
         if credential.cluster != self.cluster || !is_signed || new.claims.name != old.claims.name {
@@ -193,7 +193,7 @@ impl Identity {
             // Restoring an outdated credential file must not cut running guests off from their disks.
             self.recheck(&credential.owner()?).map_err(|why| why.to_string())?;
             // Keep the current roots: only the metadata service decides which roots are trusted.
-            self.key.send_replace(OwnKey::of(&Credential {
+            self.key.send_replace(LocalKey::of(&Credential {
                 roots: self.roots(),
                 ..credential.clone()
             }));
@@ -248,8 +248,12 @@ impl Identity {
     ///
     /// # Errors
     /// The reason for rejecting the peer. Its message is safe to send to the peer.
-    pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, Distrust> {
-        let peer = Peer::of(certificate.ok_or(Distrust::NoCertificate)?, self.cluster, &self.roots())?;
+    pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, TrustError> {
+        let peer = Peer::of(
+            certificate.ok_or(TrustError::NoCertificate)?,
+            self.cluster,
+            &self.roots(),
+        )?;
         self.recheck(&peer)?;
         Ok(peer)
     }
@@ -258,15 +262,15 @@ impl Identity {
     ///
     /// # Errors
     /// The peer's root was replaced, its key was revoked, or its certificate has expired.
-    pub fn recheck(&self, peer: &Peer) -> Result<(), Distrust> {
+    pub fn recheck(&self, peer: &Peer) -> Result<(), TrustError> {
         if !self.key.borrow().roots().0.contains(&peer.issuer) {
-            return Err(Distrust::NotSigned);
+            return Err(TrustError::NotSigned);
         }
         if self.revoked.borrow().contains(&peer.fingerprint) {
-            return Err(Distrust::UnknownKey(peer.claims.name.clone(), peer.fingerprint));
+            return Err(TrustError::UnknownKey(peer.claims.name.clone(), peer.fingerprint));
         }
         match peer.claims.expires_unix_s {
-            Some(end) if UnixTime::now().as_secs() >= end => Err(Distrust::Expired(peer.claims.name.clone(), end)),
+            Some(end) if UnixTime::now().as_secs() >= end => Err(TrustError::Expired(peer.claims.name.clone(), end)),
             _ => Ok(()),
         }
     }
@@ -274,7 +278,7 @@ impl Identity {
 
 /// Reason for rejecting a peer's certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Distrust {
+pub enum TrustError {
     /// The peer presented no certificate.
     #[error("no credential was given: say --credential FILE; an operator makes one with `cairn access create`")]
     NoCertificate,
@@ -293,7 +297,7 @@ pub enum Distrust {
     #[error("this cluster knows no `{0}` ({1}): ask for a new credential")]
     UnknownKey(String, Fingerprint),
     /// The certificate has expired. Holds the principal's name and the expiry time in Unix seconds.
-    #[error("the credential `{0}` ended on {day}: `cairn access rotate {0}`", day = day(*.1))]
+    #[error("the credential `{0}` ended on {day}: `cairn access rotate {0}`", day = format_date(*.1))]
     Expired(String, u64),
     /// The server has a valid certificate of this cluster, but is not the server that the client meant to reach.
     #[error("`{0}` ({1}) answered in the place of another server")]

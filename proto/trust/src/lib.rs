@@ -1,6 +1,7 @@
 #![doc = include_str!("../DESIGN.md")]
 #![forbid(unsafe_code)]
 
+pub mod atomic_file;
 mod certificate;
 mod credential;
 mod identity;
@@ -11,12 +12,11 @@ mod role;
 mod root;
 pub mod secret_file;
 pub mod tls;
-pub mod whole_file;
 
 use cairn_proto::keys::SecretKey;
 pub use certificate::{Authority, Certificate, Claims, Peer};
 pub use credential::Credential;
-pub use identity::{Distrust, Identity, OwnKey};
+pub use identity::{Identity, LocalKey, TrustError};
 pub use role::{Role, Roles};
 pub use root::{RootProgress, RootStep};
 pub use rustls;
@@ -35,6 +35,6 @@ pub fn random<const N: usize>() -> Zeroizing<[u8; N]> {
 }
 
 /// Generates a random key pair.
-pub fn draw_key() -> SecretKey {
+pub fn generate_key() -> SecretKey {
     SecretKey::from_seed(&random())
 }

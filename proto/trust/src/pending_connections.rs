@@ -11,14 +11,14 @@ use crate::limits::{UNAUTHENTICATED_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 pub struct PendingConnections<K> {
     /// Connections in order of arrival. Activity does not change the order; otherwise an attacker could avoid eviction
     /// by sending bytes.
-    peers: VecDeque<Pending<K>>,
+    peers: VecDeque<PendingConnection<K>>,
 }
 
 #[derive(Debug)]
-struct Pending<K> {
+struct PendingConnection<K> {
     key: K,
     from: IpAddr,
-    has_spoken: bool,
+    has_sent_data: bool,
 }
 
 impl<K> Default for PendingConnections<K> {
@@ -31,10 +31,14 @@ impl<K: PartialEq> PendingConnections<K> {
     /// Admits a new connection. Returns the key of the connection that was evicted for it, if any; the caller must
     /// close that connection.
     #[must_use]
-    pub fn enter(&mut self, key: K, from: IpAddr) -> Option<K> {
+    pub fn admit(&mut self, key: K, from: IpAddr) -> Option<K> {
         let displaced = self.victim(from).and_then(|at| self.peers.remove(at));
         let has_spoken = false;
-        self.peers.push_back(Pending { key, from, has_spoken });
+        self.peers.push_back(PendingConnection {
+            key,
+            from,
+            has_sent_data: has_spoken,
+        });
         displaced.map(|peer| peer.key)
     }
 
@@ -48,19 +52,21 @@ impl<K: PartialEq> PendingConnections<K> {
             true => neighbours,
             false => (all.len() >= UNAUTHENTICATED_MAX).then(|| all.collect())?,
         };
-        let silent = among[..among.len() / 2].iter().find(|at| !self.peers[**at].has_spoken);
-        silent.or(among.first()).copied()
+        let idle = among[..among.len() / 2]
+            .iter()
+            .find(|at| !self.peers[**at].has_sent_data);
+        idle.or(among.first()).copied()
     }
 
     /// Records that the connection `key` has sent data, which makes its eviction less likely.
-    pub fn heard(&mut self, key: &K) {
+    pub fn mark_active(&mut self, key: &K) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == *key) {
-            peer.has_spoken = true;
+            peer.has_sent_data = true;
         }
     }
 
     /// Removes the connection `key` after it has authenticated or closed.
-    pub fn leave(&mut self, key: &K) {
+    pub fn remove(&mut self, key: &K) {
         self.peers.retain(|peer| peer.key != *key);
     }
 }
@@ -76,16 +82,16 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_flood_displaces_no_handshake_and_no_other_address() {
+    fn idle_flood_evicts_no_handshake_and_no_other_address() {
         let mut pending = PendingConnections::default();
-        assert_eq!(pending.enter(0, address(0)), None);
-        assert!((1..=PLACES).all(|key| pending.enter(key, address(1)).is_none()));
-        pending.heard(&1);
-        assert!((2..1000).all(|old| pending.enter(old + PLACES - 1, address(1)) == Some(old)));
-        assert!((PLACES + 1..UNAUTHENTICATED_MAX).all(|n| pending.enter(2000 + n, address(n)).is_none()));
-        assert_eq!(pending.enter(5000, address(5000)), Some(0));
-        pending.leave(&1);
-        assert_eq!(pending.enter(5001, address(1)), None);
+        assert_eq!(pending.admit(0, address(0)), None);
+        assert!((1..=PLACES).all(|key| pending.admit(key, address(1)).is_none()));
+        pending.mark_active(&1);
+        assert!((2..1000).all(|old| pending.admit(old + PLACES - 1, address(1)) == Some(old)));
+        assert!((PLACES + 1..UNAUTHENTICATED_MAX).all(|n| pending.admit(2000 + n, address(n)).is_none()));
+        assert_eq!(pending.admit(5000, address(5000)), Some(0));
+        pending.remove(&1);
+        assert_eq!(pending.admit(5001, address(1)), None);
     }
 
     #[test]
@@ -93,9 +99,9 @@ mod tests {
         let mut pending = PendingConnections::default();
         let honest = 1000;
         let displacer = (0..2000).find(|key| {
-            let displaced = pending.enter(*key, address(1));
+            let displaced = pending.admit(*key, address(1));
             if *key != honest {
-                pending.heard(key);
+                pending.mark_active(key);
             }
             displaced == Some(honest)
         });

@@ -20,10 +20,10 @@ pub struct Pool<K> {
 /// Handle through which one owner reserves from a pool. It takes no lock, so racing threads may each exceed the limit
 /// once.
 #[derive(Clone, Debug)]
-pub struct Share(Arc<Counts>);
+pub struct Share(Arc<ShareCounters>);
 
 #[derive(Debug)]
-struct Counts {
+struct ShareCounters {
     limit: usize,
     used: Arc<AtomicUsize>,
     held: AtomicUsize,
@@ -56,7 +56,7 @@ impl<K: Ord> Pool<K> {
             *kept = shares.len() + 1;
         }
         let new = || {
-            Share(Arc::new(Counts {
+            Share(Arc::new(ShareCounters {
                 limit: self.limit,
                 used: self.used.clone(),
                 held: AtomicUsize::new(0),
@@ -81,7 +81,7 @@ impl Share {
 
     /// Reserves `amount`, or returns `None` if that would exceed the owner's limit.
     #[inline]
-    pub fn take(&self, amount: usize) -> Option<Charge> {
+    pub fn try_charge(&self, amount: usize) -> Option<Charge> {
         self.has_room(amount).then(|| self.charge(amount))
     }
 
@@ -110,16 +110,16 @@ impl Charge {
 
     /// Wraps `bytes` so that the reservation is released when they are dropped.
     pub fn attach<B: AsRef<[u8]>>(self, bytes: B) -> impl AsRef<[u8]> {
-        struct Charged<B> {
+        struct ChargedBytes<B> {
             bytes: B,
             _charge: Charge,
         }
-        impl<B: AsRef<[u8]>> AsRef<[u8]> for Charged<B> {
+        impl<B: AsRef<[u8]>> AsRef<[u8]> for ChargedBytes<B> {
             fn as_ref(&self) -> &[u8] {
                 self.bytes.as_ref()
             }
         }
-        Charged { bytes, _charge: self }
+        ChargedBytes { bytes, _charge: self }
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn greedy_owners_leave_room_and_idle_ones_are_forgotten() {
         let pool = Pool::new(64);
-        let grab = |owner| Vec::from_iter(std::iter::from_fn(|| pool.share(owner).take(1)));
+        let grab = |owner| Vec::from_iter(std::iter::from_fn(|| pool.share(owner).try_charge(1)));
         let held = [1, 2, 3].map(grab);
         assert_eq!(held.each_ref().map(Vec::len), [32, 16, 8]);
         assert!((4..1000).all(|owner| pool.share(owner).has_room(8)));

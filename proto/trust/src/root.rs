@@ -38,15 +38,15 @@ impl RootStep {
 /// Handle through which one component of a process, such as a thread, reports its progress in a root key replacement.
 /// The process is only as far as its slowest component.
 #[derive(Debug)]
-pub struct RootProgress(pub(crate) Arc<Part>);
+pub struct RootProgress(pub(crate) Arc<Component>);
 
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct Component {
     step: AtomicU64,
     pub(crate) is_file: bool,
 }
 
-impl Part {
+impl Component {
     pub(crate) fn step(&self) -> RootStep {
         RootStep(self.step.load(Ordering::Acquire))
     }
@@ -54,7 +54,7 @@ impl Part {
 
 impl RootProgress {
     pub(crate) fn new(is_file: bool) -> RootProgress {
-        RootProgress(Arc::new(Part {
+        RootProgress(Arc::new(Component {
             step: AtomicU64::default(),
             is_file,
         }))
@@ -72,7 +72,7 @@ mod tests {
     use cairn_proto::keys::ClusterKey;
 
     use super::*;
-    use crate::{Authority, Claims, Distrust, Identity, Role};
+    use crate::{Authority, Claims, Identity, Role, TrustError};
 
     #[test]
     fn a_process_takes_each_step_once_and_never_goes_back() {
@@ -106,7 +106,10 @@ mod tests {
             assert!(!identity.step_reached().reaches(*step));
             thread.set(*step);
             assert_eq!(identity.step_reached(), *step);
-            assert_eq!(identity.recheck(&peer).err(), (at == 3).then_some(Distrust::NotSigned));
+            assert_eq!(
+                identity.recheck(&peer).err(),
+                (at == 3).then_some(TrustError::NotSigned)
+            );
         }
     }
 }

@@ -15,7 +15,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme};
 
 use crate::certificate::DNS_NAME;
-use crate::{Distrust, Identity, OwnKey, Role};
+use crate::{Identity, LocalKey, Role, TrustError};
 
 #[expect(
     deprecated,
@@ -40,7 +40,7 @@ static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 
 /// The server identity that a TLS client accepts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Expect {
+pub enum ServerIdentity {
     /// Any metadata server of the cluster.
     Meta,
     /// A server whose key has one of the listed fingerprints.
@@ -48,7 +48,7 @@ pub enum Expect {
 }
 
 /// Builds the TLS configuration of a server that presents `key`. Cheap enough to call for each connection.
-pub fn server_config(key: &OwnKey) -> ServerConfig {
+pub fn server_config(key: &LocalKey) -> ServerConfig {
     let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the cipher suite is one of TLS 1.3")
@@ -60,7 +60,7 @@ pub fn server_config(key: &OwnKey) -> ServerConfig {
 }
 
 /// Builds the TLS configuration of a client that presents `key` and accepts only the server described by `expect`.
-pub fn client_config(identity: &Identity, key: &OwnKey, expect: Expect) -> ClientConfig {
+pub fn client_config(identity: &Identity, key: &LocalKey, expect: ServerIdentity) -> ClientConfig {
     let mut config = ClientConfig::builder_with_provider(CLIENT_PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the cipher suite is one of TLS 1.3")
@@ -87,7 +87,7 @@ pub fn peer_certificate(connection: &rustls::CommonState) -> Option<&[u8]> {
 }
 
 /// Returns the reason why the client rejected the server's certificate, if that is what caused `error`.
-pub fn distrust_in(error: &Error) -> Option<&Distrust> {
+pub fn trust_error_in(error: &Error) -> Option<&TrustError> {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
         _ => None,
@@ -151,7 +151,7 @@ impl ClientCertVerifier for AnyClient {
 }
 
 #[derive(Debug)]
-struct ExpectedServer(Identity, Expect);
+struct ExpectedServer(Identity, ServerIdentity);
 
 impl ServerCertVerifier for ExpectedServer {
     fn verify_server_cert(
@@ -163,9 +163,9 @@ impl ServerCertVerifier for ExpectedServer {
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let judged = self.0.check(Some(certificate)).and_then(|peer| match &self.1 {
-            Expect::Meta if peer.claims.roles.has(Role::Meta) && peer.claims.is_self_made() => Ok(()),
-            Expect::Keys(keys) if keys.contains(&peer.fingerprint) => Ok(()),
-            _ => Err(Distrust::WrongServer(peer.claims.name, peer.fingerprint)),
+            ServerIdentity::Meta if peer.claims.roles.has(Role::Meta) && peer.claims.is_self_issued() => Ok(()),
+            ServerIdentity::Keys(keys) if keys.contains(&peer.fingerprint) => Ok(()),
+            _ => Err(TrustError::WrongServer(peer.claims.name, peer.fingerprint)),
         });
         match judged {
             Ok(()) => Ok(ServerCertVerified::assertion()),
@@ -194,11 +194,11 @@ mod tests {
     }
 
     fn meta(cluster: u8, root: u8) -> Identity {
-        member(cluster, root, Claims::self_made("m", Role::Meta))
+        member(cluster, root, Claims::self_issued("m", Role::Meta))
     }
 
     /// What the server thinks of the client after a handshake.
-    fn shake(client: ClientConfig, server: &Identity) -> Result<Result<Peer, Distrust>, Error> {
+    fn shake(client: ClientConfig, server: &Identity) -> Result<Result<Peer, TrustError>, Error> {
         let mut ends: [Connection; 2] = [
             ClientConnection::new(Arc::new(client), server_name())?.into(),
             ServerConnection::new(Arc::new(server_config(&server.key())))?.into(),
@@ -220,23 +220,23 @@ mod tests {
         let device = node();
         let refusal = |server: &Identity, expect| {
             let error = shake(client_config(&client, &client.key(), expect), server).err()?;
-            Some(distrust_in(&error).unwrap().clone())
+            Some(trust_error_in(&error).unwrap().clone())
         };
-        let keys = || Expect::Keys(vec![device.key().fingerprint]);
-        assert_eq!(refusal(&meta(1, 1), Expect::Meta), None);
-        assert_eq!(refusal(&meta(1, 2), Expect::Meta), Some(Distrust::NotSigned));
+        let keys = || ServerIdentity::Keys(vec![device.key().fingerprint]);
+        assert_eq!(refusal(&meta(1, 1), ServerIdentity::Meta), None);
+        assert_eq!(refusal(&meta(1, 2), ServerIdentity::Meta), Some(TrustError::NotSigned));
         assert!(matches!(
-            refusal(&meta(2, 2), Expect::Meta),
-            Some(Distrust::ForeignCluster { .. })
+            refusal(&meta(2, 2), ServerIdentity::Meta),
+            Some(TrustError::ForeignCluster { .. })
         ));
         assert!(matches!(
-            refusal(&device, Expect::Meta),
-            Some(Distrust::WrongServer(..))
+            refusal(&device, ServerIdentity::Meta),
+            Some(TrustError::WrongServer(..))
         ));
         assert_eq!(refusal(&device, keys()), None);
-        assert!(matches!(refusal(&node(), keys()), Some(Distrust::WrongServer(..))));
+        assert!(matches!(refusal(&node(), keys()), Some(TrustError::WrongServer(..))));
         client.revoke([device.key().fingerprint]);
-        assert!(matches!(refusal(&device, keys()), Some(Distrust::UnknownKey(..))));
+        assert!(matches!(refusal(&device, keys()), Some(TrustError::UnknownKey(..))));
     }
 
     #[test]
@@ -245,10 +245,10 @@ mod tests {
         let thief = node();
         let server = meta(1, 1);
         let key = owner.key();
-        let seen = shake(client_config(&owner, &key, Expect::Meta), &server).unwrap();
+        let seen = shake(client_config(&owner, &key, ServerIdentity::Meta), &server).unwrap();
         assert_eq!(seen.unwrap().fingerprint, key.fingerprint);
         let stolen = rustls::sign::CertifiedKey::new(key.certified.cert.clone(), thief.key().certified.key.clone());
-        let mut config = client_config(&thief, &key, Expect::Meta);
+        let mut config = client_config(&thief, &key, ServerIdentity::Meta);
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(stolen));
         assert_eq!(shake(config, &server), Err(CertificateError::BadSignature.into()));
     }

@@ -37,7 +37,7 @@ const SLOW_WRITE_PAUSE: Duration = Duration::from_millis(1);
 /// Busy-polling state of one thread, which decides how long the thread polls before it sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BusyPoll {
-    most: Duration,
+    max_window: Duration,
     window: Duration,
     pause: Duration,
     paused_until: Time,
@@ -45,10 +45,10 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Creates a state that polls for at most `most` at a time. Zero disables polling.
+    /// Creates a state that polls for at most `max_window` at a time. Zero disables polling.
     pub fn up_to(most: Duration) -> BusyPoll {
         BusyPoll {
-            most,
+            max_window: most,
             window: Duration::ZERO,
             pause: Duration::ZERO,
             paused_until: Time::ZERO,
@@ -70,7 +70,7 @@ impl BusyPoll {
     ///
     /// # Errors
     /// Any error from `has_news`.
-    pub fn look(
+    pub fn poll(
         &mut self,
         began: Time,
         window: Duration,
@@ -81,7 +81,7 @@ impl BusyPoll {
             let before = now;
             std::thread::yield_now();
             now = clock::now();
-            if !self.yielded(now, now.saturating_since(before)) {
+            if !self.record_yield(now, now.saturating_since(before)) {
                 break;
             }
         }
@@ -89,7 +89,7 @@ impl BusyPoll {
     }
 
     /// Records that a yield between two polls took `time`. Returns whether to continue polling.
-    fn yielded(&mut self, now: Time, time: Duration) -> bool {
+    fn record_yield(&mut self, now: Time, time: Duration) -> bool {
         if time <= YIELD_MAX {
             return true;
         }
@@ -100,18 +100,18 @@ impl BusyPoll {
     }
 
     /// Records that a completed write took `time` on its device. A slow write suspends polling briefly.
-    pub fn wrote(&mut self, now: Time, time: Duration) {
-        if time > self.most {
+    pub fn record_write(&mut self, now: Time, time: Duration) {
+        if time > self.max_window {
             self.slow_until = now + SLOW_WRITE_PAUSE;
         }
     }
 
     /// Adapts the polling window to a wait that lasted `time`, counting both polling and sleeping.
-    pub fn waited(&mut self, time: Duration) {
-        if time > self.most {
+    pub fn record_wait(&mut self, time: Duration) {
+        if time > self.max_window {
             self.window = Duration::ZERO;
         } else if time > self.window {
-            self.window = (self.window * 2).clamp(WINDOW_MIN.min(self.most), self.most);
+            self.window = (self.window * 2).clamp(WINDOW_MIN.min(self.max_window), self.max_window);
         }
     }
 }
@@ -131,30 +131,30 @@ mod tests {
         assert_eq!(poll.window(now, 1), us(0), "it sleeps until it knows better");
         let windows: Vec<_> = (0..6)
             .map(|_| {
-                poll.waited(us(150));
+                poll.record_wait(us(150));
                 poll.window(now, 1)
             })
             .collect();
         assert_eq!(windows, [us(10), us(20), us(40), us(80), us(160), us(160)]);
-        poll.waited(us(200));
+        poll.record_wait(us(200));
         assert_eq!(poll.window(now, 1), us(200), "never above the most");
-        poll.waited(us(201));
+        poll.record_wait(us(201));
         assert_eq!(poll.window(now, 1), us(0));
     }
 
     #[test]
     fn who_has_many_requests_in_hand_does_not_look() {
         let mut poll = BusyPoll::up_to(us(200));
-        poll.waited(us(5));
+        poll.record_wait(us(5));
         let windows = [0, 8, 9].map(|requests| poll.window(Time::ZERO, requests));
         assert_eq!(windows, [us(10), us(10), us(0)]);
     }
 
     #[test]
-    fn who_is_told_not_to_never_looks() {
+    fn disabled_busy_poll_never_polls() {
         let mut poll = BusyPoll::up_to(Duration::ZERO);
         for wait in [0, 1, 100] {
-            poll.waited(us(wait));
+            poll.record_wait(us(wait));
             assert_eq!(poll.window(Time::ZERO, 1), us(0));
         }
     }
@@ -162,11 +162,11 @@ mod tests {
     #[test]
     fn a_processor_that_others_need_is_left_to_them() {
         let mut poll = BusyPoll::up_to(us(200));
-        poll.waited(us(5));
+        poll.record_wait(us(5));
         let now = Time::from_nanos(7);
-        assert!(poll.yielded(now, us(80)), "another thread that serves I/O");
+        assert!(poll.record_yield(now, us(80)), "another thread that serves I/O");
         assert_eq!(poll.window(now, 1), us(10));
-        assert!(!poll.yielded(now, us(3_000)), "a time slice of one that computes");
+        assert!(!poll.record_yield(now, us(3_000)), "a time slice of one that computes");
         assert_eq!(poll.window(now + us(9_999), 1), us(0));
         assert_eq!(poll.window(now + us(10_000), 1), us(10));
     }
@@ -174,13 +174,13 @@ mod tests {
     #[test]
     fn who_writes_to_a_slow_device_does_not_look() {
         let mut poll = BusyPoll::up_to(us(200));
-        poll.waited(us(5));
+        poll.record_wait(us(5));
         let now = Time::from_nanos(7);
         assert_eq!(poll.window(now, 1), us(10));
-        poll.wrote(now, us(200));
+        poll.record_write(now, us(200));
         assert_eq!(poll.window(now, 1), us(10), "a quick device");
-        poll.wrote(now, us(201));
-        poll.waited(us(15));
+        poll.record_write(now, us(201));
+        poll.record_wait(us(15));
         assert_eq!(poll.window(now + us(999), 1), us(0));
         assert_eq!(
             poll.window(now + us(1_000), 1),
@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn where_others_always_need_the_processor_it_is_tried_once_a_second() {
         let mut poll = BusyPoll::up_to(us(200));
-        poll.waited(us(5));
+        poll.record_wait(us(5));
         let mut now = Time::ZERO;
         let mut pause_after = |mut now: Time| {
-            assert!(!poll.yielded(now, us(3_000)));
+            assert!(!poll.record_yield(now, us(3_000)));
             let begun = now;
             while poll.window(now, 1).is_zero() {
                 now += us(1_000);

@@ -12,8 +12,8 @@ static NAMES: Mutex<BTreeMap<DeviceUuid, String>> = Mutex::new(BTreeMap::new());
 
 /// Formats a device name as `NODE:PATH`, truncated to the length limit.
 pub fn name(node: &str, path: &str) -> String {
-    let whole = format!("{node}:{path}");
-    whole
+    let full_name = format!("{node}:{path}");
+    full_name
         .trim_end_matches(':')
         .chars()
         .take(DEVICE_NAME_CHARS_MAX)
@@ -21,7 +21,7 @@ pub fn name(node: &str, path: &str) -> String {
 }
 
 /// Remembers the [`name`] of `device` for use in log lines.
-pub fn learn(device: DeviceUuid, name: &str) {
+pub fn register(device: DeviceUuid, name: &str) {
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     if !name.is_empty() && names.get(&device).is_none_or(|known| known != name) {
         if names.len() >= DEVICE_NAMES_MAX {

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_socket_gets_its_own_and_a_full_or_broken_one_holds_up_nobody() {
+    fn full_or_broken_socket_does_not_block_other_sockets() {
         if let Err(error) = FanOut::new() {
             cairn_testkit::tools::skip(&format!("tests the ring, and io_uring is not available: {error}"));
             return;
@@ -100,10 +100,10 @@ mod tests {
         let full = vec![0; 16 << 20];
         while rustix::io::write(&pairs[1].0, &full).is_ok() {}
         pairs[2].1.shutdown(std::net::Shutdown::Both).unwrap();
-        let words: Vec<String> = (0..4).map(|i| format!("to {i}, ")).collect();
-        let slices: Vec<_> = words
+        let messages: Vec<String> = (0..4).map(|i| format!("to {i}, ")).collect();
+        let slices: Vec<_> = messages
             .iter()
-            .map(|words| [IoSlice::new(words.as_bytes()), IoSlice::new(b"and all")])
+            .map(|messages| [IoSlice::new(messages.as_bytes()), IoSlice::new(b"and all")])
             .collect();
         let mut fan_out = FanOut::new().unwrap();
         for _ in 0..3 {

@@ -21,7 +21,7 @@ const FORBIDDEN: i64 = 200;
 
 /// The kind of access for which a file is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Usage {
+pub enum LockMode {
     /// Shared access: other processes may read the file, but none may write it.
     Read,
     /// Exclusive access: no other process may use the file.
@@ -43,10 +43,10 @@ impl DeviceLock {
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if `usage` conflicts with that of another process.
-    pub fn take(file: &File, usage: Usage) -> io::Result<DeviceLock> {
+    pub fn try_lock(file: &File, usage: LockMode) -> io::Result<DeviceLock> {
         let (how, used, forbidden): (_, &[i64], &[i64]) = match usage {
-            Usage::Read => (FlockOperation::NonBlockingLockShared, &[READ], &[WRITE, RESIZE]),
-            Usage::Write => (
+            LockMode::Read => (FlockOperation::NonBlockingLockShared, &[READ], &[WRITE, RESIZE]),
+            LockMode::Write => (
                 FlockOperation::NonBlockingLockExclusive,
                 &[READ, WRITE],
                 &[READ, WRITE, RESIZE],
@@ -58,8 +58,8 @@ impl DeviceLock {
         let own = own.chain(forbidden.iter().map(|it| (FORBIDDEN + it, USED + it)));
         for (at, conflict) in own {
             // Ignore other errors: if the file system does not support these locks, no other process can hold them.
-            let taken = fcntl(file, FcntlArg::F_OFD_SETLK(&bytes(libc::F_RDLCK, at, 1)));
-            let mut other = bytes(libc::F_WRLCK, conflict, 1);
+            let taken = fcntl(file, FcntlArg::F_OFD_SETLK(&byte_range_lock(libc::F_RDLCK, at, 1)));
+            let mut other = byte_range_lock(libc::F_WRLCK, conflict, 1);
             let is_known = fcntl(file, FcntlArg::F_OFD_GETLK(&mut other)).is_ok();
             let is_held = is_known && i32::from(other.l_type) != libc::F_UNLCK;
             if is_held || matches!(taken, Err(Errno::EAGAIN | Errno::EACCES)) {
@@ -81,13 +81,13 @@ impl Drop for DeviceLock {
         if let Some(file) = &self.0 {
             // If unlocking fails, the lock is still released when the file is closed.
             let _ = flock(file, FlockOperation::Unlock);
-            let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&bytes(libc::F_UNLCK, 0, 0)));
+            let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&byte_range_lock(libc::F_UNLCK, 0, 0)));
         }
     }
 }
 
 /// Builds the `fcntl` description of a byte-range lock. A `length` of 0 extends to the end of the file.
-fn bytes(kind: i32, start: i64, length: i64) -> libc::flock {
+fn byte_range_lock(kind: i32, start: i64, length: i64) -> libc::flock {
     libc::flock {
         l_type: kind as i16,
         l_whence: libc::SEEK_SET as i16,

@@ -17,18 +17,18 @@ const AFTER_LONG_BYTES_MAX: usize = 5 << 10;
 
 /// Result of trying to parse the next frame from the received bytes.
 #[derive(Debug)]
-pub enum Next {
+pub enum FrameProgress {
     /// A complete frame.
     Frame(Envelope),
     /// The next frame is incomplete: more bytes must be received.
-    More,
+    Incomplete,
     /// No buffer is available for the data part of the next frame. Retry later.
     NoMemory,
 }
 
 /// A frame whose data part is only partly received.
 #[derive(Debug)]
-struct Begun<B> {
+struct PartialFrame<B> {
     header: FrameHeader,
     head: Vec<u8>,
     data: B,
@@ -41,10 +41,10 @@ struct Begun<B> {
 pub struct FrameReader<B> {
     /// Staging buffer for all received bytes except the data part of the partly received frame. `stage[parsed..filled]`
     /// is not yet parsed.
-    stage: Box<[u8]>,
+    staging: Box<[u8]>,
     parsed: usize,
     filled: usize,
-    begun: Option<Begun<B>>,
+    partial: Option<PartialFrame<B>>,
     /// Whether the last frame had at least `LONG_BYTES_MIN` bytes of data. If so, the next one probably has too.
     was_long: bool,
     last: (ChannelId, usize),
@@ -55,10 +55,10 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
     /// that buffer.
     pub fn new(stage_bytes: usize) -> FrameReader<B> {
         FrameReader {
-            stage: vec![0; stage_bytes].into(),
+            staging: vec![0; stage_bytes].into(),
             parsed: 0,
             filled: 0,
-            begun: None,
+            partial: None,
             was_long: false,
             last: (ChannelId::FIRST, 0),
         }
@@ -66,25 +66,25 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
 
     /// Enlarges the staging buffer to `stage_bytes`, if it is smaller.
     pub fn grow(&mut self, stage_bytes: usize) {
-        if self.stage.len() < stage_bytes {
+        if self.staging.len() < stage_bytes {
             let mut stage = vec![0; stage_bytes].into_boxed_slice();
-            stage[..self.filled].copy_from_slice(&self.stage[..self.filled]);
-            self.stage = stage;
+            stage[..self.filled].copy_from_slice(&self.staging[..self.filled]);
+            self.staging = stage;
         }
     }
 
     /// Returns the two buffers to receive into: first the rest of the current frame's data (possibly empty), then the
     /// free part of the staging buffer. At least one is non-empty once [`next_frame`](FrameReader::next_frame) has
     /// returned all complete frames.
-    pub fn room(&mut self) -> [&mut [u8]; 2] {
-        self.stage.copy_within(self.parsed..self.filled, 0);
+    pub fn spare_buffers(&mut self) -> [&mut [u8]; 2] {
+        self.staging.copy_within(self.parsed..self.filled, 0);
         self.filled -= self.parsed;
         self.parsed = 0;
-        let data = match &mut self.begun {
+        let data = match &mut self.partial {
             Some(begun) => &mut begun.data[begun.filled..],
             None => &mut [],
         };
-        let stage = &mut self.stage[self.filled..];
+        let stage = &mut self.staging[self.filled..];
         let bytes = if self.was_long {
             stage.len().min(AFTER_LONG_BYTES_MAX)
         } else {
@@ -93,26 +93,29 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         [data, &mut stage[..bytes]]
     }
 
-    /// Records that `count` bytes were received into the buffers returned by [`room`](FrameReader::room), filling them
+    /// Records that `count` bytes were received into the buffers returned by [`spare_buffers`](FrameReader::spare_buffers), filling them
     /// in order.
     pub fn received(&mut self, mut count: usize) {
-        if let Some(begun) = &mut self.begun {
+        if let Some(begun) = &mut self.partial {
             let for_data = count.min(begun.data.len() - begun.filled);
             begun.filled += for_data;
             count -= for_data;
         }
         self.filled += count;
-        assert!(self.filled <= self.stage.len(), "more was received than there was room");
+        assert!(
+            self.filled <= self.staging.len(),
+            "more was received than there was room"
+        );
     }
 
     /// Whether no byte of the next frame has been received yet.
     pub fn is_empty(&self) -> bool {
-        self.parsed == self.filled && self.begun.is_none()
+        self.parsed == self.filled && self.partial.is_none()
     }
 
     /// Whether a frame is partly received and already holds a buffer for its data.
-    pub fn has_begun(&self) -> bool {
-        self.begun.is_some()
+    pub fn has_partial_frame(&self) -> bool {
+        self.partial.is_some()
     }
 
     /// Returns the channel and the total length in bytes of the frame that `next_frame` has just returned.
@@ -129,46 +132,46 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         &mut self,
         admit: impl FnOnce(&FrameHeader) -> Result<(), FrameError>,
         buffer: impl FnOnce(usize) -> Option<B>,
-    ) -> Result<Next, FrameError> {
-        if self.begun.is_none() {
-            let waiting = &self.stage[self.parsed..self.filled];
+    ) -> Result<FrameProgress, FrameError> {
+        if self.partial.is_none() {
+            let waiting = &self.staging[self.parsed..self.filled];
             let Some(start) = waiting.first_chunk::<FRAME_HEADER_BYTES>() else {
-                return Ok(Next::More);
+                return Ok(FrameProgress::Incomplete);
             };
             let header = FrameHeader::decode(start)?;
             admit(&header)?;
             let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
             let Some((head, rest)) = waiting.split_at_checked(head_bytes) else {
-                return Ok(Next::More);
+                return Ok(FrameProgress::Incomplete);
             };
             self.last = (header.channel, head_bytes + header.data_bytes as usize);
             self.was_long = header.data_bytes as usize >= LONG_BYTES_MIN;
             if header.data_bytes == 0 {
                 let envelope = Envelope::decode(&header, head, Bytes::new())?;
                 self.parsed += head_bytes;
-                return Ok(Next::Frame(envelope));
+                return Ok(FrameProgress::Frame(envelope));
             }
             let Some(mut data) = buffer(header.data_bytes as usize) else {
-                return Ok(Next::NoMemory);
+                return Ok(FrameProgress::NoMemory);
             };
             let filled = rest.len().min(data.len());
             data[..filled].copy_from_slice(&rest[..filled]);
             self.parsed += head_bytes + filled;
             if filled == data.len() {
-                return Envelope::decode(&header, head, data.into()).map(Next::Frame);
+                return Envelope::decode(&header, head, data.into()).map(FrameProgress::Frame);
             }
-            self.begun = Some(Begun {
+            self.partial = Some(PartialFrame {
                 header,
                 head: head.to_vec(),
                 data,
                 filled,
             });
         }
-        let whole = self.begun.take_if(|begun| begun.filled == begun.data.len());
-        let Some(Begun { header, head, data, .. }) = whole else {
-            return Ok(Next::More);
+        let complete = self.partial.take_if(|begun| begun.filled == begun.data.len());
+        let Some(PartialFrame { header, head, data, .. }) = complete else {
+            return Ok(FrameProgress::Incomplete);
         };
-        Envelope::decode(&header, &head, data.into()).map(Next::Frame)
+        Envelope::decode(&header, &head, data.into()).map(FrameProgress::Frame)
     }
 }
 
@@ -199,7 +202,7 @@ mod tests {
             version: Version::new(generation, Seq::new(1).unwrap()),
             stable: Version::ZERO,
             data: WriteData::Data { bytes, checksums },
-            puts_back: false,
+            is_undo: false,
         })
     }
 
@@ -217,8 +220,8 @@ mod tests {
         messages.into_iter().enumerate().map(wire).collect()
     }
 
-    fn next(reader: &mut FrameReader<BlockBuf>) -> Result<Next, FrameError> {
-        reader.next_frame(|_| Ok(()), |bytes| Some(BlockBuf::to_be_filled(bytes / BLOCK_BYTES)))
+    fn next(reader: &mut FrameReader<BlockBuf>) -> Result<FrameProgress, FrameError> {
+        reader.next_frame(|_| Ok(()), |bytes| Some(BlockBuf::for_overwrite(bytes / BLOCK_BYTES)))
     }
 
     fn feed(mut bytes: &[u8], cut: usize) -> Result<Vec<Envelope>, FrameError> {
@@ -226,7 +229,7 @@ mod tests {
         let mut out = Vec::new();
         while !bytes.is_empty() {
             let mut count = 0;
-            for target in reader.room() {
+            for target in reader.spare_buffers() {
                 let n = target.len().min(bytes.len()).min(cut - count);
                 target[..n].copy_from_slice(&bytes[..n]);
                 bytes = &bytes[n..];
@@ -234,7 +237,7 @@ mod tests {
             }
             assert!(count > 0, "there is always room for more");
             reader.received(count);
-            while let Next::Frame(envelope) = next(&mut reader)? {
+            while let FrameProgress::Frame(envelope) = next(&mut reader)? {
                 out.push(envelope);
             }
         }
@@ -273,17 +276,19 @@ mod tests {
         let mut rest = &bytes[..];
         let mut staged = 0;
         while !rest.is_empty() {
-            let counts = reader.room().map(|room| std::io::Read::read(&mut rest, room).unwrap());
+            let counts = reader
+                .spare_buffers()
+                .map(|room| std::io::Read::read(&mut rest, room).unwrap());
             staged += counts[1];
             reader.received(counts[0] + counts[1]);
-            while let Next::Frame(_) = next(&mut reader).unwrap() {}
+            while let FrameProgress::Frame(_) = next(&mut reader).unwrap() {}
         }
         assert_eq!(staged, STAGE_BYTES + 3 * AFTER_LONG_BYTES_MAX);
-        reader.room()[1][..short.len()].copy_from_slice(short);
+        reader.spare_buffers()[1][..short.len()].copy_from_slice(short);
         reader.received(short.len());
-        assert!(matches!(next(&mut reader), Ok(Next::Frame(_))));
+        assert!(matches!(next(&mut reader), Ok(FrameProgress::Frame(_))));
         assert_eq!(
-            reader.room()[1].len(),
+            reader.spare_buffers()[1].len(),
             STAGE_BYTES,
             "short frames share a receive again"
         );
@@ -293,13 +298,16 @@ mod tests {
     fn a_frame_waits_for_memory_and_may_be_refused_before_it_takes_any() {
         let (_, bytes) = &frames()[1];
         let mut reader = FrameReader::<BlockBuf>::new(STAGE_BYTES);
-        reader.room()[1][..200].copy_from_slice(&bytes[..200]);
+        reader.spare_buffers()[1][..200].copy_from_slice(&bytes[..200]);
         reader.received(200);
         let refuse = |header: &FrameHeader| Err(FrameError::Kind(header.kind));
         assert!(reader.next_frame(refuse, |_| panic!("it was refused")).is_err());
-        assert!(matches!(reader.next_frame(|_| Ok(()), |_| None), Ok(Next::NoMemory)));
-        assert!(!reader.has_begun() && !reader.is_empty());
-        assert!(matches!(next(&mut reader), Ok(Next::More)));
-        assert!(reader.has_begun());
+        assert!(matches!(
+            reader.next_frame(|_| Ok(()), |_| None),
+            Ok(FrameProgress::NoMemory)
+        ));
+        assert!(!reader.has_partial_frame() && !reader.is_empty());
+        assert!(matches!(next(&mut reader), Ok(FrameProgress::Incomplete)));
+        assert!(reader.has_partial_frame());
     }
 }

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
-/// Upper bounds, in seconds, of the buckets of [`Seconds`].
+/// Upper bounds, in seconds, of the buckets of [`DurationHistogram`].
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0,
     5.0,
 ];
 
-/// Upper bounds, in seconds, of the buckets of [`Seconds::coarse`].
+/// Upper bounds, in seconds, of the buckets of [`DurationHistogram::coarse`].
 const COARSE_BUCKETS: [f64; 8] = [0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 1.0];
 
 /// A histogram of durations, published as the Prometheus series `NAME_bucket` (by `le`), `NAME_sum` (in seconds) and
 /// `NAME_count`. Instances with the same name and labels add up, whether they belong to different threads or succeed
 /// each other.
-pub struct Seconds {
+pub struct DurationHistogram {
     bounds: &'static [f64],
     /// Unpublished sample count of each bucket, not cumulative. The last bucket has no upper bound.
     counts: [u64; SECONDS_BUCKETS.len() + 1],
@@ -27,25 +27,25 @@ pub struct Seconds {
     published_count: Counter,
 }
 
-impl Seconds {
+impl DurationHistogram {
     /// Creates an empty histogram. `name` should end in `_seconds`.
-    pub fn new(name: &'static str, labels: Vec<Label>) -> Seconds {
-        Seconds::with_bounds(name, labels, &SECONDS_BUCKETS)
+    pub fn new(name: &'static str, labels: Vec<Label>) -> DurationHistogram {
+        DurationHistogram::with_bounds(name, labels, &SECONDS_BUCKETS)
     }
 
     /// Creates a histogram with half the usual number of buckets, for use with a label that has many values.
-    pub fn coarse(name: &'static str, labels: Vec<Label>) -> Seconds {
-        Seconds::with_bounds(name, labels, &COARSE_BUCKETS)
+    pub fn coarse(name: &'static str, labels: Vec<Label>) -> DurationHistogram {
+        DurationHistogram::with_bounds(name, labels, &COARSE_BUCKETS)
     }
 
-    fn with_bounds(name: &'static str, labels: Vec<Label>, bounds: &'static [f64]) -> Seconds {
+    fn with_bounds(name: &'static str, labels: Vec<Label>, bounds: &'static [f64]) -> DurationHistogram {
         let part = |suffix: &str| format!("{name}_{suffix}");
         let bucket = |index: usize| {
             let bound = bounds.get(index).map_or("+Inf".to_string(), f64::to_string);
             let labels = labels.iter().cloned().chain([Label::new("le", bound)]);
             counter!(part("bucket"), labels.collect::<Vec<_>>())
         };
-        Seconds {
+        DurationHistogram {
             bounds,
             counts: [0; SECONDS_BUCKETS.len() + 1],
             sum: Duration::ZERO,

@@ -6,7 +6,7 @@
 //! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
-//! - [`pulse`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
+//! - [`liveness`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
 //!
 //! The event loops are not shared: a client waits for readiness (epoll), while a storage node waits for completions.
 
@@ -18,8 +18,8 @@ pub mod file_lock;
 pub mod frames;
 pub mod histogram;
 pub mod limits;
+pub mod liveness;
 pub mod local;
 pub mod outbox;
-pub mod pulse;
 pub mod tcp;
 pub mod tls;

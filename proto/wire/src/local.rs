@@ -31,13 +31,13 @@ fn name_of(address: SocketAddr) -> io::Result<net::SocketAddr> {
 ///
 /// # Errors
 /// Another socket already has the abstract name.
-pub fn listen_beside(address: SocketAddr) -> io::Result<net::UnixListener> {
+pub fn listen_local(address: SocketAddr) -> io::Result<net::UnixListener> {
     net::UnixListener::bind_addr(&name_of(address)?)
 }
 
 /// Returns the abstract socket names to try for a device that advertises `address`. The list is empty if the address
 /// belongs to another machine.
-pub fn names_at(address: SocketAddr) -> Vec<net::SocketAddr> {
+pub fn socket_names(address: SocketAddr) -> Vec<net::SocketAddr> {
     let is_here = address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
     let any = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
     let listening = std::iter::once(address).chain(any.map(|ip| SocketAddr::new(ip, address.port())));
@@ -75,8 +75,8 @@ pub fn check_same_user(socket: impl AsFd) -> io::Result<()> {
 fn check_peer(socket: impl AsFd, is_allowed: impl FnOnce(Uid) -> bool) -> io::Result<()> {
     let peer = Uid::from_raw(peer_user(socket)?);
     if !is_allowed(peer) {
-        let words = format!("the other side is a process of user {}", peer.as_raw());
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
+        let message = format!("the other side is a process of user {}", peer.as_raw());
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     Ok(())
 }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     fn connects(address: SocketAddr) -> bool {
-        let names = names_at(address);
+        let names = socket_names(address);
         names.iter().any(|name| {
             let stream = net::UnixStream::connect_addr(name);
             stream.is_ok_and(|stream| check_owner(&stream).is_ok())
@@ -111,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_found_at_the_address_that_it_has_told_and_at_no_other() {
+    fn device_is_found_only_at_its_advertised_address() {
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = tcp.local_addr().unwrap();
         assert!(!connects(address));
-        let _local = listen_beside(address).unwrap();
+        let _local = listen_local(address).unwrap();
         assert!(connects(address));
-        assert!(listen_beside(address).is_err(), "it is taken");
+        assert!(listen_local(address).is_err(), "it is taken");
         assert!(!connects(SocketAddr::new(address.ip(), address.port() ^ 1)));
     }
 
@@ -125,7 +125,7 @@ mod tests {
     fn one_that_listens_everywhere_is_found_at_addresses_of_this_machine_only() {
         let tcp = TcpListener::bind("0.0.0.0:0").unwrap();
         let address = tcp.local_addr().unwrap();
-        let _local = listen_beside(address).unwrap();
+        let _local = listen_local(address).unwrap();
         assert!(connects(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), address.port())));
         // Kept for documentation: no machine has it.
         let elsewhere = SocketAddr::new(Ipv4Addr::new(192, 0, 2, 1).into(), address.port());

@@ -21,7 +21,7 @@ pub fn raise_backlog(listener: impl AsFd) -> io::Result<()> {
 ///
 /// # Errors
 /// The socket is not a TCP socket.
-pub fn send_at_once(socket: impl AsFd) -> io::Result<()> {
+pub fn disable_send_delay(socket: impl AsFd) -> io::Result<()> {
     let socket = socket.as_fd();
     set_tcp_nodelay(socket, true)?;
     if tcp_congestion(socket)? == "bbr" {
@@ -45,7 +45,7 @@ mod tests {
         if set_tcp_congestion(&socket, "bbr").is_err() {
             println!("SKIPPED in part: this machine has no BBR to be replaced");
         }
-        send_at_once(&socket).unwrap();
+        disable_send_delay(&socket).unwrap();
         assert!(socket.nodelay().unwrap());
         assert_ne!(tcp_congestion(&socket).unwrap(), "bbr");
     }

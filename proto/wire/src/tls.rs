@@ -1,25 +1,25 @@
 //! The TLS layer between a socket and the plaintext of a connection. It does no I/O, so every kind of driver can use
 //! it.
 //!
-//! - To receive, read from the socket into [`Records::room`], then call [`Tls::read`] until it returns 0. Decrypted
+//! - To receive, read from the socket into [`RecordBuffer::spare_buffer`], then call [`Tls::read`] until it returns 0. Decrypted
 //!   bytes can be buffered here while the socket is empty, so read before you wait for the socket.
-//! - To send, queue plaintext in an [`Outbox`], call [`Wire::seal`], and send [`Wire::ready`]. Do this after each
+//! - To send, queue plaintext in an [`Outbox`], call [`Encryption::encrypt`], and send [`Encryption::ready`]. Do this after each
 //!   handshake step too, because the handshake produces its own messages.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::sync::Arc;
 
-use cairn_trust::Distrust;
+use cairn_trust::TrustError;
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 use cairn_trust::rustls::{self, ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
-use cairn_trust::tls::{distrust_in, peer_certificate, server_name};
+use cairn_trust::tls::{peer_certificate, server_name, trust_error_in};
 
 use crate::limits::{RECORD_BYTES_MAX, SEAL_BYTES_MAX, SEAL_PIECES_MAX, SEALED_BYTES_MAX};
 use crate::outbox::Outbox;
 
 /// The encryption layer of a connection, if it has one.
 #[derive(Debug, Default)]
-pub enum Wire {
+pub enum Encryption {
     /// No encryption: the socket carries the plaintext.
     #[default]
     Plain,
@@ -27,14 +27,14 @@ pub enum Wire {
     Tls(Box<Tls>),
 }
 
-impl Wire {
+impl Encryption {
     /// Encrypts bytes from the front of `plain`, until at most [`SEALED_BYTES_MAX`] encrypted bytes are waiting for the
     /// socket. The rest stays in `plain`, whose buffers can be shared between connections. Nothing is encrypted during
     /// the handshake.
     #[inline]
-    pub fn seal(&mut self, plain: &mut Outbox) {
-        if let Wire::Tls(tls) = self {
-            tls.seal(plain);
+    pub fn encrypt(&mut self, plain: &mut Outbox) {
+        if let Encryption::Tls(tls) = self {
+            tls.encrypt(plain);
         }
     }
 
@@ -42,8 +42,8 @@ impl Wire {
     #[inline]
     pub fn ready<'a>(&'a self, plain: &'a Outbox) -> &'a Outbox {
         match self {
-            Wire::Plain => plain,
-            Wire::Tls(tls) => &tls.sealed,
+            Encryption::Plain => plain,
+            Encryption::Tls(tls) => &tls.encrypted,
         }
     }
 
@@ -51,8 +51,8 @@ impl Wire {
     #[inline]
     pub fn ready_mut<'a>(&'a mut self, plain: &'a mut Outbox) -> &'a mut Outbox {
         match self {
-            Wire::Plain => plain,
-            Wire::Tls(tls) => &mut tls.sealed,
+            Encryption::Plain => plain,
+            Encryption::Tls(tls) => &mut tls.encrypted,
         }
     }
 
@@ -60,8 +60,8 @@ impl Wire {
     #[inline]
     pub fn unsent_bytes(&self, plain: &Outbox) -> u64 {
         match self {
-            Wire::Plain => plain.bytes(),
-            Wire::Tls(tls) => plain.bytes() + tls.sealed.bytes(),
+            Encryption::Plain => plain.bytes(),
+            Encryption::Tls(tls) => plain.bytes() + tls.encrypted.bytes(),
         }
     }
 }
@@ -69,17 +69,17 @@ impl Wire {
 /// Buffer of received bytes that are not yet decrypted. It is separate from [`Tls`], so that a driver can lend it to
 /// the kernel for a receive and still send.
 #[derive(Debug, Default)]
-pub struct Records {
+pub struct RecordBuffer {
     /// The receive buffer. `bytes[taken..filled]` is waiting to be decrypted.
     bytes: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     filled: usize,
 }
 
-impl Records {
+impl RecordBuffer {
     /// Creates a buffer of size `bytes`. Any size above zero works; a larger one needs fewer system calls.
-    pub fn new(bytes: usize) -> Records {
-        let mut records = Records::default();
+    pub fn new(bytes: usize) -> RecordBuffer {
+        let mut records = RecordBuffer::default();
         records.grow(bytes);
         records
     }
@@ -91,14 +91,14 @@ impl Records {
 
     /// Returns the free part of the buffer, to receive into. This is the whole buffer after [`Tls::read`] has
     /// returned 0.
-    pub fn room(&mut self) -> &mut [u8] {
+    pub fn spare_buffer(&mut self) -> &mut [u8] {
         if self.is_empty() {
-            (self.taken, self.filled) = (0, 0);
+            (self.consumed, self.filled) = (0, 0);
         }
         &mut self.bytes[self.filled..]
     }
 
-    /// Records that `count` bytes were received into the slice returned by [`room`](Self::room).
+    /// Records that `count` bytes were received into the slice returned by [`spare_buffer`](Self::spare_buffer).
     pub fn received(&mut self, count: usize) {
         self.filled += count;
         assert!(self.filled <= self.bytes.len(), "more was received than there was room");
@@ -106,7 +106,7 @@ impl Records {
 
     /// Whether no received bytes are waiting to be decrypted.
     pub fn is_empty(&self) -> bool {
-        self.taken == self.filled
+        self.consumed == self.filled
     }
 }
 
@@ -115,7 +115,7 @@ impl Records {
 pub struct Tls {
     connection: Connection,
     /// Encrypted records waiting to be written to the socket.
-    sealed: Outbox,
+    encrypted: Outbox,
     /// Number of bytes that the peer may still send before the handshake must be complete.
     allowance: usize,
     /// Number of records encrypted since this end last requested new traffic keys.
@@ -137,16 +137,16 @@ impl Tls {
     }
 
     fn new(mut connection: Connection) -> Tls {
-        // `seal` enforces its own limit.
+        // `encrypt` enforces its own limit.
         connection.set_buffer_limit(None);
         let mut tls = Tls {
             connection,
-            sealed: Outbox::default(),
+            encrypted: Outbox::default(),
             allowance: UNAUTHENTICATED_BYTES_MAX,
             records: 0,
             records_per_key: usize::MAX,
         };
-        tls.collect(0);
+        tls.queue_records(0);
         tls
     }
 
@@ -175,10 +175,10 @@ impl Tls {
     ///
     /// # Errors
     /// The session has failed and is unusable.
-    pub fn shake(&mut self, records: &mut Records) -> Result<bool, TlsError> {
+    pub fn advance_handshake(&mut self, records: &mut RecordBuffer) -> Result<bool, TlsError> {
         while self.is_handshaking() && !records.is_empty() {
-            self.allowance -= self.take(records, self.allowance)?;
-            self.collect(0);
+            self.allowance -= self.feed(records, self.allowance)?;
+            self.queue_records(0);
             if self.allowance == 0 && self.is_handshaking() {
                 return Err(TlsError::LongHandshake);
             }
@@ -191,8 +191,8 @@ impl Tls {
     ///
     /// # Errors
     /// The session has ended or failed and is unusable. Ignore what this call wrote to the buffers.
-    pub fn read(&mut self, records: &mut Records, buffers: [&mut [u8]; 2]) -> Result<usize, TlsError> {
-        if !self.shake(records)? {
+    pub fn read(&mut self, records: &mut RecordBuffer, buffers: [&mut [u8]; 2]) -> Result<usize, TlsError> {
+        if !self.advance_handshake(records)? {
             return Ok(0);
         }
         let mut total = 0;
@@ -205,40 +205,40 @@ impl Tls {
                     // The only possible error is that no plaintext is available, because rustls is never notified of
                     // EOF on the socket.
                     Err(_) if records.is_empty() => return Ok(total),
-                    Err(_) => _ = self.take(records, usize::MAX)?,
+                    Err(_) => _ = self.feed(records, usize::MAX)?,
                 }
             }
         }
         Ok(total)
     }
 
-    /// Queues the TLS `close_notify` alert. Encrypt all remaining plaintext with `seal` first.
+    /// Queues the TLS `close_notify` alert. Encrypt all remaining plaintext with `encrypt` first.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
-        self.collect(0);
+        self.queue_records(0);
     }
 
     /// Feeds up to `bytes_max` received bytes to rustls, and returns how many it consumed.
-    fn take(&mut self, records: &mut Records, bytes_max: usize) -> Result<usize, TlsError> {
-        let waiting = &records.bytes[records.taken..records.filled];
+    fn feed(&mut self, records: &mut RecordBuffer, bytes_max: usize) -> Result<usize, TlsError> {
+        let waiting = &records.bytes[records.consumed..records.filled];
         let count = match self.connection.read_tls(&mut &waiting[..waiting.len().min(bytes_max)]) {
             Ok(0) => return Err(TlsError::Closed),
             Ok(count) => count,
             Err(_) => return Err(TlsError::Broken(rustls::Error::PeerSentOversizedRecord)),
         };
-        records.taken += count;
+        records.consumed += count;
         match self.connection.process_new_packets() {
             Ok(_) => Ok(count),
-            Err(error) => Err(distrust_in(&error)
+            Err(error) => Err(trust_error_in(&error)
                 .cloned()
-                .map_or(TlsError::Broken(error), TlsError::Distrust)),
+                .map_or(TlsError::Broken(error), TlsError::Untrusted)),
         }
     }
 
-    fn seal(&mut self, plain: &mut Outbox) {
+    fn encrypt(&mut self, plain: &mut Outbox) {
         while !plain.is_empty()
             && !self.is_handshaking()
-            && self.sealed.bytes() as usize + SEAL_BYTES_MAX <= SEALED_BYTES_MAX
+            && self.encrypted.bytes() as usize + SEAL_BYTES_MAX <= SEALED_BYTES_MAX
         {
             let mut pieces = [IoSlice::new(&[]); SEAL_PIECES_MAX];
             let used = plain.slices(&mut pieces);
@@ -257,17 +257,17 @@ impl Tls {
             if self.records >= self.records_per_key && self.connection.refresh_traffic_keys().is_ok() {
                 self.records = 0;
             }
-            self.collect(count);
+            self.queue_records(count);
         }
     }
 
     /// Moves the records that rustls has produced to the socket's send queue.
-    fn collect(&mut self, expected_bytes: usize) {
+    fn queue_records(&mut self, expected_bytes: usize) {
         let mut bytes = Vec::with_capacity(expected_bytes + 256);
         while self.connection.wants_write() {
             self.connection.write_tls(&mut bytes).expect("a vector takes all");
         }
-        self.sealed.push(bytes.into());
+        self.encrypted.push(bytes.into());
     }
 }
 
@@ -282,7 +282,7 @@ pub enum TlsError {
     LongHandshake,
     /// This end refused the peer's certificate.
     #[error("{0}")]
-    Distrust(Distrust),
+    Untrusted(TrustError),
     /// The received bytes are not TLS or were tampered with, or the peer sent an alert.
     #[error("TLS failed: {0}")]
     Broken(rustls::Error),

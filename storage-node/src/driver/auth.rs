@@ -14,27 +14,27 @@ use cairn_proto::message::{Envelope, Failed, FailureKind, Message};
 use cairn_proto::time::Time;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
 use cairn_trust::pending_connections::PendingConnections;
-use cairn_trust::tls::{Expect, client_config, server_config};
+use cairn_trust::tls::{ServerIdentity, client_config, server_config};
 use cairn_trust::{Identity, Peer, Role, RootProgress};
 use cairn_wire::local::check_owner;
-use cairn_wire::tls::{Tls, TlsError, Wire};
+use cairn_wire::tls::{Encryption, Tls, TlsError};
 
 use super::connection::Connection;
 use super::limits::HANDSHAKE_STEPS_MAX;
 use super::network::Network;
-use crate::host::{ConnId, HostEvent, PeerId, Remote};
+use crate::host::{ConnId, HostEvent, PeerId, RemotePeer};
 
 /// Authentication state of the peer of a connection.
 #[derive(Debug)]
-pub(super) enum Standing {
+pub(super) enum AuthState {
     /// The peer is connected over the Unix socket, and runs as the node's user or as root.
     Local,
     /// An incoming connection that has not authenticated yet, with its source address and the time it was accepted.
     Unauthenticated(IpAddr, Time),
     /// An outgoing connection to another device that has not authenticated yet. The `DeviceHost` enforces the timeout.
-    Called(PeerId),
+    Outgoing(PeerId),
     /// The peer has authenticated with a valid certificate.
-    Known(Box<Peer>),
+    Authenticated(Box<Peer>),
 }
 
 /// Authentication state of one thread: the node's identity and the TLS handshakes in progress.
@@ -60,11 +60,11 @@ impl Auth {
         }
     }
 
-    /// Passes the trusted root keys to the `DeviceHost` through `tell`. Only afterwards does this thread report the
+    /// Passes the trusted root keys to the `DeviceHost` through `publish`. Only afterwards does this thread report the
     /// root replacement step as complete.
-    pub(super) fn tell_roots(&self, tell: impl FnOnce(Roots)) {
+    pub(super) fn publish_roots(&self, publish: impl FnOnce(Roots)) {
         let key = self.identity.key();
-        tell(key.roots().clone());
+        publish(key.roots().clone());
         self.progress.set(key.step);
     }
 
@@ -75,8 +75,8 @@ impl Auth {
     }
 
     /// Starts a TLS client session that accepts only the keys in the device card `card`.
-    pub(super) fn call(&self, card: &DeviceCard) -> Tls {
-        let expect = Expect::Keys(card.keys().to_vec());
+    pub(super) fn start_client_tls(&self, card: &DeviceCard) -> Tls {
+        let expect = ServerIdentity::Keys(card.keys().to_vec());
         Tls::client(client_config(&self.identity, &self.identity.key(), expect))
     }
 }
@@ -96,38 +96,39 @@ impl Network {
     /// reached.
     pub(super) fn admit_unauthenticated_peer(&mut self, conn: ConnId, socket: OwnedFd, from: SocketAddr) {
         let tls = Tls::server(server_config(&self.auth.identity.key()));
-        let standing = Standing::Unauthenticated(from.ip(), self.now);
+        let standing = AuthState::Unauthenticated(from.ip(), self.now);
         self.connections.insert(
             conn,
             Connection::remote(self.now, socket, from.to_string(), tls, standing),
         );
-        if let Some(displaced) = self.auth.pending_connections.enter(conn, from.ip()) {
+        if let Some(displaced) = self.auth.pending_connections.admit(conn, from.ip()) {
             self.count_closed("displaced");
-            self.broken(displaced);
+            self.abort(displaced);
         }
     }
 
     /// Processes up to `HANDSHAKE_STEPS_MAX` TLS handshake steps. The rest wait for the next loop iteration, so that a
     /// connection flood cannot stall guest I/O.
-    pub(super) fn shake_hands(&mut self) {
+    pub(super) fn poll_handshakes(&mut self) {
         for _ in 0..HANDSHAKE_STEPS_MAX {
             let Some(conn) = self.auth.waiting.pop_front() else {
                 return;
             };
-            self.shake(conn);
+            self.advance_handshake(conn);
         }
     }
 
-    fn shake(&mut self, conn: ConnId) {
+    fn advance_handshake(&mut self, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.closing.is_none()) else {
             return;
         };
-        let (Wire::Tls(tls), Some(records)) = (&mut connection.outgoing.wire, &mut connection.inbox.records) else {
+        let (Encryption::Tls(tls), Some(records)) = (&mut connection.outgoing.wire, &mut connection.inbox.records)
+        else {
             unreachable!("{conn} waits with a part of a handshake")
         };
         self.dirty.insert(conn);
-        match tls.shake(records) {
-            Ok(true) => self.auth.pending_connections.leave(&conn),
+        match tls.advance_handshake(records) {
+            Ok(true) => self.auth.pending_connections.remove(&conn),
             Ok(false) => return,
             Err(error) => return self.tls_failed(conn, &error),
         }
@@ -141,12 +142,12 @@ impl Network {
         tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
         connection.address = format!("`{}` at {}", peer.claims.name, connection.address);
         connection.inbox.share = Some(self.budget.share(Some(key)));
-        let event = match std::mem::replace(&mut connection.standing, Standing::Known(Box::new(peer))) {
-            Standing::Unauthenticated(address, _) => HostEvent::Connected {
+        let event = match std::mem::replace(&mut connection.auth_state, AuthState::Authenticated(Box::new(peer))) {
+            AuthState::Unauthenticated(address, _) => HostEvent::Connected {
                 conn,
-                remote: Some(Remote { address, key, is_node }),
+                remote: Some(RemotePeer { address, key, is_node }),
             },
-            Standing::Called(peer) => HostEvent::PeerConnected { peer },
+            AuthState::Outgoing(peer) => HostEvent::PeerConnected { peer },
             other => unreachable!("{conn} has no handshake to finish: {other:?}"),
         };
         self.events.push_back(event);
@@ -154,31 +155,35 @@ impl Network {
     }
 
     /// Sends the peer the reason why its certificate was rejected, and closes the connection.
-    fn refuse(&mut self, conn: ConnId, words: String) {
+    fn refuse(&mut self, conn: ConnId, message: String) {
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         if connection.peer.is_some() {
-            return self.broken(conn);
+            return self.abort(conn);
         }
         // Debug level, so that unauthenticated peers cannot flood the log. A metric counts the rejections, and the peer
         // receives the reason.
-        tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {words}");
+        tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {message}");
         self.count_closed("unauthenticated");
-        let failed = Failed::new(FailureKind::Unauthorized, words);
+        let failed = Failed::new(FailureKind::Unauthorized, message);
         self.enqueue(conn, Envelope::new(Correlation(0), Message::Failed(failed)).encode());
         self.close(conn);
     }
 
     /// Closes a connection whose TLS session has ended or failed.
     pub(super) fn tls_failed(&mut self, conn: ConnId, error: &TlsError) {
-        let Connection { address, standing, .. } = &self.connections[&conn];
+        let Connection {
+            address,
+            auth_state: standing,
+            ..
+        } = &self.connections[&conn];
         match (error, standing) {
             (TlsError::Closed, _) => {}
-            (TlsError::Distrust(why), _) => {
+            (TlsError::Untrusted(why), _) => {
                 tracing::warn!(device = %self.device, "an unknown peer answers for the device at {address}: {why}");
                 self.count_closed("wrong-key");
             }
             // Debug level: any peer can trigger this, and must not be able to flood the log.
-            (_, Standing::Unauthenticated(..)) => {
+            (_, AuthState::Unauthenticated(..)) => {
                 tracing::debug!(device = %self.device, %conn, address, "closing the connection: {error}");
                 self.count_closed("bad-handshake");
             }
@@ -187,24 +192,24 @@ impl Network {
                 self.count_closed("bad-record");
             }
         }
-        self.broken(conn);
+        self.abort(conn);
     }
 
     /// Closes connections that did not authenticate in time, and those whose credential is revoked or has expired.
     pub(super) fn sweep_auth(&mut self) {
         let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
-        let over = open.filter_map(|(conn, connection)| match &connection.standing {
-            Standing::Unauthenticated(_, since) => (*since + UNAUTHENTICATED_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
-            Standing::Known(peer) => {
+        let over = open.filter_map(|(conn, connection)| match &connection.auth_state {
+            AuthState::Unauthenticated(_, since) => (*since + UNAUTHENTICATED_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
+            AuthState::Authenticated(peer) => {
                 let why = self.auth.identity.recheck(peer).err()?;
                 tracing::info!(device = %self.device, %conn, address = connection.address, "closing the connection: {why}");
                 Some((*conn, "revoked"))
             }
-            Standing::Local | Standing::Called(_) => None,
+            AuthState::Local | AuthState::Outgoing(_) => None,
         });
         for (conn, why) in over.collect::<Vec<_>>() {
             self.count_closed(why);
-            self.broken(conn);
+            self.abort(conn);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::time::Time;
 
 use super::control::ControlQueue;
@@ -55,7 +55,7 @@ impl BareDevice {
     /// The device has no store, the store is damaged, or an I/O operation fails.
     pub fn open(&mut self, limits: StoreLimits) -> Result<Store, DriverError> {
         let control = ControlQueue::new(1).map_err(|error| DriverError::Io {
-            doing: "making an eventfd",
+            operation: "making an eventfd",
             error,
         })?;
         let expect = OpenExpectation::default();
@@ -90,7 +90,7 @@ impl BareDevice {
     }
 
     /// Returns the next completed disk operation, if any.
-    pub fn completion(&mut self) -> Option<DiskDone> {
+    pub fn completion(&mut self) -> Option<DiskCompletion> {
         self.engine.completion().map(|completion| match completion {
             Completion::Disk(done) => done,
             _ => unreachable!("the engine serves the device alone"),

@@ -76,7 +76,7 @@ impl Budget {
 
     /// Returns the index in `waiting` of the queue to serve next, if memory is available for it. A key that holds no
     /// memory is never skipped, because small frames could otherwise starve a large one.
-    fn turn(&self) -> Option<usize> {
+    fn next_queue(&self) -> Option<usize> {
         let has_room = |(share, queue): &(Share, VecDeque<(ConnId, usize)>)| self.has_room(share, queue[0].1);
         let at = self.waiting.iter().position(|it| has_room(it) || it.0.held() == 0)?;
         has_room(&self.waiting[at]).then_some(at)
@@ -84,7 +84,7 @@ impl Budget {
 
     /// Returns the waiting connection to serve next, if enough memory is now available for it.
     pub(super) fn first_with_room(&self) -> Option<ConnId> {
-        self.turn().map(|at| self.waiting[at].1[0].0)
+        self.next_queue().map(|at| self.waiting[at].1[0].0)
     }
 
     /// Returns the number of connections waiting for memory.
@@ -93,7 +93,7 @@ impl Budget {
     }
 
     /// Removes the connection `who` from the queues of connections waiting for memory.
-    pub(super) fn leave(&mut self, who: ConnId) {
+    pub(super) fn remove_waiter(&mut self, who: ConnId) {
         self.waiting.retain_mut(|(_, queue)| {
             queue.retain(|(other, _)| *other != who);
             !queue.is_empty()
@@ -112,7 +112,7 @@ impl Budget {
             Some((_, queue)) => queue.push_back((who, bytes)),
             None => self.waiting.push_back((share.clone(), [(who, bytes)].into())),
         }
-        let at = self.turn().filter(|at| self.waiting[*at].1[0].0 == who)?;
+        let at = self.next_queue().filter(|at| self.waiting[*at].1[0].0 == who)?;
         let (owner, mut queue) = self.waiting.remove(at)?;
         queue.pop_front();
         self.waiting.extend((!queue.is_empty()).then_some((owner, queue)));
@@ -120,11 +120,11 @@ impl Budget {
     }
 
     /// Like `reserve`, but also allocates the buffer. `bytes` must be a multiple of the block size.
-    pub(super) fn take(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<BudgetBuf> {
+    pub(super) fn allocate(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<BudgetBuf> {
         assert!(bytes.is_multiple_of(BLOCK_BYTES), "{bytes} bytes are not whole blocks");
         Some(BudgetBuf {
             _charge: self.reserve(who, share, bytes)?,
-            buf: BlockBufDebug(BlockBuf::to_be_filled(bytes / BLOCK_BYTES)),
+            buf: BlockBufDebug(BlockBuf::for_overwrite(bytes / BLOCK_BYTES)),
             counts_when_complete: self.counts_complete_frames,
         })
     }
@@ -168,21 +168,21 @@ mod tests {
     fn what_is_held_counts_until_its_last_share_is_gone() {
         let mut budget = Budget::new(2 * BLOCK_BYTES);
         let who = ConnId(1);
-        let first = Bytes::from(budget.take(who, &budget.share(None), BLOCK_BYTES).unwrap());
+        let first = Bytes::from(budget.allocate(who, &budget.share(None), BLOCK_BYTES).unwrap());
         let second = first.slice(1..2);
-        assert!(budget.take(who, &budget.share(None), 2 * BLOCK_BYTES).is_none());
+        assert!(budget.allocate(who, &budget.share(None), 2 * BLOCK_BYTES).is_none());
         drop(first);
         assert_eq!(budget.used(), BLOCK_BYTES);
         drop(second);
         assert_eq!(budget.used(), 0);
         assert!(
-            budget.take(who, &budget.share(None), 5 * BLOCK_BYTES).is_some(),
+            budget.allocate(who, &budget.share(None), 5 * BLOCK_BYTES).is_some(),
             "one is always to be had"
         );
     }
 
     #[test]
-    fn a_key_that_has_its_share_holds_up_nobody() {
+    fn key_at_its_share_limit_blocks_no_other_key() {
         let mut budget = Budget::new(8);
         let [greedy, small, large] = [1, 2, 3].map(|n| budget.share(Some(Fingerprint([n; 32]))));
         let held = Vec::from_iter((0..8).filter_map(|n| budget.reserve(ConnId(n), &greedy, 1)));
@@ -198,30 +198,30 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_first_gets_memory_first() {
+    fn memory_is_granted_in_request_order() {
         let mut budget = Budget::new(3 * BLOCK_BYTES);
         let [old, new, newest] = [1, 2, 3].map(ConnId);
-        let held = [(); 2].map(|()| budget.take(old, &budget.share(None), BLOCK_BYTES).unwrap());
-        assert!(budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none());
-        assert!(budget.take(new, &budget.share(None), BLOCK_BYTES).is_none());
+        let held = [(); 2].map(|()| budget.allocate(old, &budget.share(None), BLOCK_BYTES).unwrap());
+        assert!(budget.allocate(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none());
+        assert!(budget.allocate(new, &budget.share(None), BLOCK_BYTES).is_none());
         let [one, other] = held;
         drop(one);
         assert!(
-            budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none(),
+            budget.allocate(newest, &budget.share(None), 2 * BLOCK_BYTES).is_none(),
             "not enough yet"
         );
         assert!(
-            budget.take(old, &budget.share(None), BLOCK_BYTES).is_none(),
+            budget.allocate(old, &budget.share(None), BLOCK_BYTES).is_none(),
             "what is there is for who waits"
         );
         drop(other);
         assert_eq!((budget.first_with_room(), budget.waiting()), (Some(newest), 3));
-        let held = budget.take(newest, &budget.share(None), 2 * BLOCK_BYTES).unwrap();
-        assert!(budget.take(newest, &budget.share(None), BLOCK_BYTES).is_none());
+        let held = budget.allocate(newest, &budget.share(None), 2 * BLOCK_BYTES).unwrap();
+        assert!(budget.allocate(newest, &budget.share(None), BLOCK_BYTES).is_none());
         drop(held);
         for who in [new, old, newest] {
             assert_eq!(budget.first_with_room(), Some(who));
-            assert!(budget.take(who, &budget.share(None), BLOCK_BYTES).is_some());
+            assert!(budget.allocate(who, &budget.share(None), BLOCK_BYTES).is_some());
         }
         assert_eq!(budget.waiting(), 0);
     }

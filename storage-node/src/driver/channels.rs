@@ -9,13 +9,13 @@ use cairn_proto::time::Time;
 use cairn_trust::pool::{Charge, Share};
 
 use super::limits::CREDIT_BYTES_MIN;
-use super::mailbox::{ReturnPath, ToDevice, ToRelay};
-use super::serve::Serving;
+use super::mailbox::{DeviceMessage, RelayMessage, ReturnPath};
+use super::serve::DeviceLoop;
 use crate::host::{ConnId, HostEvent};
 
 /// The device thread's state for one client session that is forwarded by a relay thread.
 pub(super) struct Channel {
-    back: ReturnPath,
+    return_path: ReturnPath,
     /// Description of the peer, for logs.
     pub(super) address: String,
     /// Share of the receive budget that belongs to the peer's key.
@@ -24,7 +24,7 @@ pub(super) struct Channel {
     /// limits their size.
     waiting: VecDeque<(Box<Envelope>, Charge)>,
     /// Flow-control cost of the frames passed to the `DeviceHost` since credit was last returned to the client.
-    taken: usize,
+    consumed: usize,
     /// Bytes of responses that the relay has not yet reported as taken by the connection.
     unsent: usize,
     /// Set while the channel's requests are paused because too many responses are unsent. Holds the time at which
@@ -32,35 +32,35 @@ pub(super) struct Channel {
     congested: Option<Time>,
 }
 
-impl Serving {
-    pub(super) fn hear_mail(&mut self) {
+impl DeviceLoop {
+    pub(super) fn poll_mailbox(&mut self) {
         for mail in self.mail.0.take() {
             match mail {
-                ToDevice::Accepted(_) | ToDevice::Opened(..) if self.end_by.is_some() => {}
-                ToDevice::Accepted(accepted) => self.network.admit(accepted),
-                ToDevice::Opened(back, remote, address, _charge) => {
+                DeviceMessage::Accepted(_) | DeviceMessage::Opened(..) if self.stop_deadline.is_some() => {}
+                DeviceMessage::Accepted(accepted) => self.network.admit(accepted),
+                DeviceMessage::Opened(back, remote, address, _charge) => {
                     let conn = back.id;
                     let share = self.network.budget.share(remote.map(|it| it.key));
                     let channel = Channel {
-                        back,
+                        return_path: back,
                         address,
                         share,
                         waiting: VecDeque::new(),
-                        taken: 0,
+                        consumed: 0,
                         unsent: 0,
                         congested: None,
                     };
                     self.channels.insert(conn, channel);
                     self.host.handle(self.now, HostEvent::Connected { conn, remote });
                 }
-                ToDevice::Frame(conn, envelope, charge) => {
+                DeviceMessage::Frame(conn, envelope, charge) => {
                     let Some(channel) = self.channels.get_mut(&conn) else {
                         continue;
                     };
                     channel.waiting.push_back((envelope, charge));
-                    self.take_frames(conn);
+                    self.dispatch_frames(conn);
                 }
-                ToDevice::Taken(conn, bytes) => {
+                DeviceMessage::Consumed(conn, bytes) => {
                     let Some(channel) = self.channels.get_mut(&conn) else {
                         continue;
                     };
@@ -69,22 +69,22 @@ impl Serving {
                     channel.congested = channel.congested.and(Some(self.now));
                     if channel.unsent < self.limits.send_bytes_low && channel.congested.take().is_some() {
                         self.host.set_congested(conn, false);
-                        self.take_frames(conn);
+                        self.dispatch_frames(conn);
                     }
                 }
-                ToDevice::Closed(conn) => self.break_channel(conn),
+                DeviceMessage::Closed(conn) => self.abort_channel(conn),
             }
         }
     }
 
     /// Passes waiting frames to the `DeviceHost` as far as the memory budget allows, and returns flow-control credit to
     /// the client.
-    pub(super) fn take_frames(&mut self, conn: ConnId) {
+    pub(super) fn dispatch_frames(&mut self, conn: ConnId) {
         while let Some(channel) = self.channels.get_mut(&conn)
             && let Some((envelope, _)) = channel.waiting.front_mut()
         {
-            if channel.congested.is_some() || self.end_by.is_some() {
-                return self.network.budget.leave(conn);
+            if channel.congested.is_some() || self.stop_deadline.is_some() {
+                return self.network.budget.remove_waiter(conn);
             }
             if let Some(data) = data_of(&mut envelope.message) {
                 let Some(charge) = self.network.budget.reserve(conn, &channel.share, data.len()) else {
@@ -93,14 +93,14 @@ impl Serving {
                 *data = Bytes::from_owner(charge.attach(std::mem::take(data)));
             }
             let (envelope, cost) = channel.waiting.pop_front().expect("it has a front");
-            channel.taken += cost.amount();
-            if channel.taken >= CREDIT_BYTES_MIN {
+            channel.consumed += cost.amount();
+            if channel.consumed >= CREDIT_BYTES_MIN {
                 self.batch.push(
-                    &channel.back.relay,
-                    ToRelay::Taken(conn, std::mem::take(&mut channel.taken)),
+                    &channel.return_path.relay,
+                    RelayMessage::Consumed(conn, std::mem::take(&mut channel.consumed)),
                 );
             }
-            self.frame(conn, *envelope);
+            self.handle_frame(conn, *envelope);
         }
     }
 
@@ -109,12 +109,13 @@ impl Serving {
     pub(super) fn send_on_channel(&mut self, conn: ConnId, envelope: &Envelope) -> Option<bool> {
         let channel = self.channels.get_mut(&conn)?;
         if matches!(envelope.message, Message::Sealed(_)) {
-            self.batch.push(&channel.back.relay, ToRelay::Sealed(conn));
+            self.batch.push(&channel.return_path.relay, RelayMessage::Sealed(conn));
         }
-        let frame = envelope.encode().on_channel(channel.back.channel);
+        let frame = envelope.encode().on_channel(channel.return_path.channel);
         channel.unsent += frame.len();
         self.unsent += frame.len();
-        self.batch.push(&channel.back.relay, ToRelay::Frame(conn, frame));
+        self.batch
+            .push(&channel.return_path.relay, RelayMessage::Frame(conn, frame));
         let congests = channel.congested.is_none() && self.limits.is_congested(channel.unsent, self.unsent);
         channel.congested = channel.congested.or(congests.then_some(self.now));
         Some(congests)
@@ -130,12 +131,12 @@ impl Serving {
             let address = self.address(conn);
             tracing::warn!(device = %self.device, %conn, address, "closing the channel: it does not take its answers");
             self.network.count_closed("slow");
-            self.break_channel(conn);
+            self.abort_channel(conn);
         }
     }
 
     /// Closes a channel on the driver's initiative, and notifies the `DeviceHost` of the disconnect.
-    pub(super) fn break_channel(&mut self, conn: ConnId) {
+    pub(super) fn abort_channel(&mut self, conn: ConnId) {
         if self.close_channel(conn) {
             self.host.handle(self.now, HostEvent::Disconnected { conn });
         }
@@ -147,7 +148,7 @@ impl Serving {
             return false;
         };
         self.unsent -= channel.unsent;
-        self.network.budget.leave(conn);
+        self.network.budget.remove_waiter(conn);
         true
     }
 }

@@ -12,12 +12,12 @@ use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::time::Time;
 use cairn_trust::pool::Share;
-use cairn_wire::frames::{FrameReader, Next};
+use cairn_wire::frames::{FrameProgress, FrameReader};
 use cairn_wire::limits::{RECEIVE_BYTES_MAX, RECORDS_PER_KEY};
 use cairn_wire::outbox::Outbox;
-use cairn_wire::tls::{Records, Tls, TlsError, Wire};
+use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 
-use super::auth::Standing;
+use super::auth::AuthState;
 use super::budget::{Budget, BudgetBuf};
 use super::limits::{DriverLimits, PROGRESS_BYTES_MIN, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
 use crate::host::{ConnId, PeerId};
@@ -27,43 +27,43 @@ const HELLO_KIND: u8 = 0x01;
 
 /// Result of trying to parse the next frame from a connection.
 #[derive(Debug)]
-pub(super) enum Parsed {
+pub(super) enum ParseOutcome {
     /// A complete frame.
     Frame(Envelope),
     /// The received bytes are not a valid frame. Parsing must stop.
-    Bad(FrameError),
+    Invalid(FrameError),
     /// The next frame is incomplete: more bytes must be received.
-    More,
+    Incomplete,
     /// No memory is available for the data part of the next frame. Retry later.
     NoMemory,
 }
 
 /// The kinds of frames that a peer is allowed to send.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Trust {
+pub(super) enum TrustLevel {
     /// The peer may send only a hello.
     Unauthenticated,
     /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
-    Greeted,
+    HelloAccepted,
     /// The peer has sealed a volume on this connection, and may send any frame.
     Holder,
 }
 
 /// The buffers that the kernel receives into. They are on the heap, so they stay in place when this value moves.
 #[derive(Debug)]
-pub(super) enum Target {
+pub(super) enum ReceiveTarget {
     /// Plaintext buffers, used for a Unix socket.
     Frames(FrameReader<BudgetBuf>),
     /// Buffer of encrypted TLS records, used for a TCP socket.
-    Records(Records),
+    Records(RecordBuffer),
 }
 
-impl Target {
+impl ReceiveTarget {
     /// Returns the two buffers to receive into, to be filled in order.
-    pub(super) fn room(&mut self) -> [&mut [u8]; 2] {
+    pub(super) fn spare_buffers(&mut self) -> [&mut [u8]; 2] {
         match self {
-            Target::Frames(reader) => reader.room(),
-            Target::Records(records) => [&mut [], records.room()],
+            ReceiveTarget::Frames(reader) => reader.spare_buffers(),
+            ReceiveTarget::Records(records) => [&mut [], records.spare_buffer()],
         }
     }
 }
@@ -74,11 +74,11 @@ pub(super) struct Inbox {
     /// The frame parser. `None` while its buffers are lent to the kernel for a receive.
     reader: Option<FrameReader<BudgetBuf>>,
     /// Received TLS records. `None` without TLS, and while the buffer is lent to the kernel for a receive.
-    pub(super) records: Option<Records>,
+    pub(super) records: Option<RecordBuffer>,
     is_receiving: bool,
     /// Whether a data buffer has been allocated for a frame that is still incomplete.
-    has_begun: bool,
-    trust: Trust,
+    has_partial_frame: bool,
+    trust: TrustLevel,
     /// Arrival time of the first byte of the current incomplete frame.
     since: Option<Time>,
     /// Time of the last progress, for stall detection: `PROGRESS_BYTES_MIN` bytes had arrived, or a data buffer was
@@ -97,8 +97,8 @@ impl Inbox {
             reader: Some(FrameReader::new(STAGE_BYTES_UNAUTHENTICATED)),
             records: None,
             is_receiving: false,
-            has_begun: false,
-            trust: Trust::Unauthenticated,
+            has_partial_frame: false,
+            trust: TrustLevel::Unauthenticated,
             since: None,
             progress: Time::ZERO,
             trickled: 0,
@@ -107,12 +107,12 @@ impl Inbox {
     }
 
     /// Raises the peer's trust level to `trust`, which allows more kinds of frames and larger buffers.
-    pub(super) fn trust(&mut self, trust: Trust) {
+    pub(super) fn raise_trust(&mut self, trust: TrustLevel) {
         self.trust = self.trust.max(trust);
     }
 
     /// Restarts the stall timer after a pause in receiving that was not the peer's fault.
-    pub(super) fn wait_is_over(&mut self, now: Time) {
+    pub(super) fn reset_stall_timer(&mut self, now: Time) {
         self.progress = now;
     }
 
@@ -127,36 +127,36 @@ impl Inbox {
     }
 
     /// Takes back the buffers lent by `take_target`, after `count` bytes were received into them.
-    pub(super) fn received(&mut self, now: Time, target: Target, count: usize) {
+    pub(super) fn received(&mut self, now: Time, target: ReceiveTarget, count: usize) {
         (self.is_receiving, self.trickled) = (false, self.trickled + count);
         if self.trickled >= PROGRESS_BYTES_MIN {
             (self.progress, self.trickled) = (now, 0);
         }
         match target {
-            Target::Frames(reader) => {
+            ReceiveTarget::Frames(reader) => {
                 self.since = self.since.or(Some(now));
                 self.reader.insert(reader).received(count);
             }
-            Target::Records(records) => self.records.insert(records).received(count),
+            ReceiveTarget::Records(records) => self.records.insert(records).received(count),
         }
     }
 
     /// Lends out the buffers for one receive operation.
-    pub(super) fn take_target(&mut self) -> Target {
+    pub(super) fn take_target(&mut self) -> ReceiveTarget {
         assert!(
             !std::mem::replace(&mut self.is_receiving, true),
             "one receive at a time"
         );
         self.grow();
         match self.records.take() {
-            Some(records) => Target::Records(records),
-            None => Target::Frames(self.reader.take().expect("nothing is being received")),
+            Some(records) => ReceiveTarget::Records(records),
+            None => ReceiveTarget::Frames(self.reader.take().expect("nothing is being received")),
         }
     }
 
     /// Enlarges the receive buffers if the peer's hello has been accepted.
     fn grow(&mut self) {
-        if self.trust > Trust::Unauthenticated {
+        if self.trust > TrustLevel::Unauthenticated {
             self.reader.iter_mut().for_each(|reader| reader.grow(STAGE_BYTES_PEER));
             self.records
                 .iter_mut()
@@ -165,47 +165,50 @@ impl Inbox {
     }
 
     /// Decrypts as many bytes as fit in the frame parser's buffers. Returns whether there is new plaintext to parse.
-    pub(super) fn decrypt(&mut self, now: Time, wire: &mut Wire) -> Result<bool, TlsError> {
-        let Wire::Tls(tls) = wire else { return Ok(false) };
+    pub(super) fn decrypt(&mut self, now: Time, wire: &mut Encryption) -> Result<bool, TlsError> {
+        let Encryption::Tls(tls) = wire else { return Ok(false) };
         self.grow();
         let (Some(records), Some(reader)) = (&mut self.records, &mut self.reader) else {
             return Ok(false);
         };
-        let count = tls.read(records, reader.room())?;
+        let count = tls.read(records, reader.spare_buffers())?;
         reader.received(count);
         self.since = self.since.or((count > 0).then_some(now));
         Ok(count > 0)
     }
 
-    /// Parses the next frame. Call repeatedly until it returns `Parsed::More`.
-    pub(super) fn parse(&mut self, now: Time, conn: ConnId, budget: &mut Budget) -> Parsed {
+    /// Parses the next frame. Call repeatedly until it returns `ParseOutcome::Incomplete`.
+    pub(super) fn parse(&mut self, now: Time, conn: ConnId, budget: &mut Budget) -> ParseOutcome {
         let Some(reader) = &mut self.reader else {
-            return Parsed::More;
+            return ParseOutcome::Incomplete;
         };
         if reader.is_empty() {
             self.since = None;
         }
         let trust = self.trust;
         let share = self.share.get_or_insert_with(|| budget.share(None));
-        let next = reader.next_frame(|header| admit(header, trust), |bytes| budget.take(conn, share, bytes));
-        let had_begun = std::mem::replace(&mut self.has_begun, reader.has_begun());
+        let next = reader.next_frame(
+            |header| admit(header, trust),
+            |bytes| budget.allocate(conn, share, bytes),
+        );
+        let had_begun = std::mem::replace(&mut self.has_partial_frame, reader.has_partial_frame());
         match next {
-            Ok(Next::Frame(envelope)) => {
+            Ok(FrameProgress::Frame(envelope)) => {
                 self.since = Some(now);
-                Parsed::Frame(envelope)
+                ParseOutcome::Frame(envelope)
             }
-            Ok(Next::More) => {
-                if self.has_begun && !had_begun {
+            Ok(FrameProgress::Incomplete) => {
+                if self.has_partial_frame && !had_begun {
                     self.progress = now;
                 }
-                Parsed::More
+                ParseOutcome::Incomplete
             }
-            Ok(Next::NoMemory) => {
+            Ok(FrameProgress::NoMemory) => {
                 // Waiting for memory is not the peer's fault, so stop the frame timeout.
                 self.since = None;
-                Parsed::NoMemory
+                ParseOutcome::NoMemory
             }
-            Err(error) => Parsed::Bad(error),
+            Err(error) => ParseOutcome::Invalid(error),
         }
     }
 
@@ -216,12 +219,12 @@ impl Inbox {
 
     /// Whether a frame that holds a data buffer has made no progress for `stall_timeout`.
     pub(super) fn is_stalled(&self, now: Time, limits: &DriverLimits) -> bool {
-        self.has_begun && now.saturating_since(self.progress) >= limits.stall_timeout
+        self.has_partial_frame && now.saturating_since(self.progress) >= limits.stall_timeout
     }
 
     /// Whether an incomplete frame has exceeded its timeout.
     pub(super) fn is_late(&self, now: Time, limits: &DriverLimits) -> bool {
-        let timeout = if self.has_begun {
+        let timeout = if self.has_partial_frame {
             limits.frame_timeout
         } else {
             limits.head_timeout
@@ -231,15 +234,15 @@ impl Inbox {
 }
 
 /// Checks that a peer at level `trust` may send a frame with this header.
-fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
+fn admit(header: &FrameHeader, trust: TrustLevel) -> Result<(), FrameError> {
     let refuse = |why| Err(FrameError::Header(DecodeError::Invalid(why)));
     // Unauthenticated peers get no memory: a hello is short and has no data.
     let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
     let is_hello = header.kind == HELLO_KIND && header.data_bytes == 0 && head_bytes <= STAGE_BYTES_UNAUTHENTICATED;
-    if trust == Trust::Unauthenticated && !is_hello {
+    if trust == TrustLevel::Unauthenticated && !is_hello {
         return refuse("type: the first frame is a hello");
     }
-    if trust < Trust::Holder && header.data_bytes > 0 {
+    if trust < TrustLevel::Holder && header.data_bytes > 0 {
         return refuse("data: no volume was sealed on this connection");
     }
     Ok(())
@@ -247,18 +250,18 @@ fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
 
 /// The sending side of a connection.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing {
+pub(super) struct SendState {
     /// Unsent plaintext. Only these bytes count towards the device's total, because `wire` limits its encrypted bytes
     /// itself.
     queue: Outbox,
-    pub(super) wire: Wire,
+    pub(super) wire: Encryption,
     in_flight: bool,
     discarded: bool,
     /// Time of the last completed send, or at which the queue became non-empty. Used for the send timeout.
     progress: Time,
 }
 
-impl Outgoing {
+impl SendState {
     pub(super) fn push(&mut self, now: Time, frame: EncodedFrame) {
         if self.bytes() == 0 {
             self.progress = now;
@@ -272,9 +275,9 @@ impl Outgoing {
     }
 
     /// Encrypts the next bytes to send. Returns the number of bytes removed from the plaintext queue.
-    pub(super) fn seal(&mut self) -> usize {
+    pub(super) fn encrypt(&mut self) -> usize {
         let before = self.queue.bytes();
-        self.wire.seal(&mut self.queue);
+        self.wire.encrypt(&mut self.queue);
         (before - self.queue.bytes()) as usize
     }
 
@@ -340,9 +343,9 @@ pub(super) struct Connection {
     pub(super) address: String,
     /// Id by which the `DeviceHost` knows this connection, if it is an outgoing connection to another device.
     pub(super) peer: Option<PeerId>,
-    pub(super) standing: Standing,
+    pub(super) auth_state: AuthState,
     pub(super) inbox: Inbox,
-    pub(super) outgoing: Outgoing,
+    pub(super) outgoing: SendState,
     /// Whether the connection's requests are paused because too many of its responses are unsent.
     pub(super) congested: bool,
     /// Whether parsing is blocked until memory is available for a frame's data.
@@ -356,14 +359,14 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a TCP connection at the start of its TLS handshake.
-    pub(super) fn remote(now: Time, socket: OwnedFd, address: String, tls: Tls, standing: Standing) -> Connection {
+    pub(super) fn remote(now: Time, socket: OwnedFd, address: String, tls: Tls, standing: AuthState) -> Connection {
         let mut connection = Connection {
             address,
-            standing,
+            auth_state: standing,
             ..Connection::local(socket)
         };
-        connection.inbox.records = Some(Records::new(STAGE_BYTES_UNAUTHENTICATED));
-        connection.outgoing.wire = Wire::Tls(Box::new(tls.renewing_keys_after(RECORDS_PER_KEY)));
+        connection.inbox.records = Some(RecordBuffer::new(STAGE_BYTES_UNAUTHENTICATED));
+        connection.outgoing.wire = Encryption::Tls(Box::new(tls.renewing_keys_after(RECORDS_PER_KEY)));
         connection.outgoing.progress = now;
         connection
     }
@@ -373,10 +376,10 @@ impl Connection {
         Connection {
             socket: Rc::new(socket),
             address: "this machine".to_string(),
-            standing: Standing::Local,
+            auth_state: AuthState::Local,
             peer: None,
             inbox: Inbox::new(),
-            outgoing: Outgoing::default(),
+            outgoing: SendState::default(),
             congested: false,
             starved: false,
             closing: None,
@@ -421,7 +424,7 @@ mod tests {
             version: Version::new(holder.generation, Seq::new(correlation).unwrap()),
             stable: Version::ZERO,
             data,
-            puts_back: false,
+            is_undo: false,
         };
         Envelope {
             class: Class::Repair,
@@ -446,8 +449,8 @@ mod tests {
             bytes = &bytes[count..];
             loop {
                 match inbox.parse(now, CONN, budget) {
-                    Parsed::Frame(envelope) => frames.push(envelope),
-                    Parsed::More => break,
+                    ParseOutcome::Frame(envelope) => frames.push(envelope),
+                    ParseOutcome::Incomplete => break,
                     other => panic!("{other:?}"),
                 }
             }
@@ -459,7 +462,7 @@ mod tests {
     fn receive(inbox: &mut Inbox, now: Time, mut bytes: &[u8]) -> usize {
         let mut reader = inbox.take_target();
         let mut count = 0;
-        for room in reader.room() {
+        for room in reader.spare_buffers() {
             let part = room.len().min(bytes.len());
             room[..part].copy_from_slice(&bytes[..part]);
             (bytes, count) = (&bytes[part..], count + part);
@@ -481,7 +484,7 @@ mod tests {
             // One key gets half of it.
             let mut budget = Budget::new(2 << 20);
             let mut inbox = Inbox::new();
-            inbox.trust(Trust::Holder);
+            inbox.raise_trust(TrustLevel::Holder);
             let got = feed(&mut inbox, &mut budget, &stream, &chunks);
             for envelope in &got {
                 if let Message::Write(Write { data: WriteData::Data { bytes, .. }, .. }) = &envelope.message {
@@ -498,7 +501,7 @@ mod tests {
             sizes in prop::collection::vec(0u32..3, 1..8),
             counts in prop::collection::vec(1usize..5000, 1..5),
         ) {
-            let mut outgoing = Outgoing::default();
+            let mut outgoing = SendState::default();
             let mut expected = Vec::new();
             for (blocks, i) in sizes.iter().zip(1..) {
                 let frame = write(i, *blocks).encode();
@@ -521,19 +524,19 @@ mod tests {
         #[test]
         fn garbage_is_refused_and_never_panics(garbage in prop::collection::vec(any::<u8>(), 0..5000)) {
             let mut budget = Budget::new(1 << 20);
-            for trust in [Trust::Unauthenticated, Trust::Greeted, Trust::Holder] {
+            for trust in [TrustLevel::Unauthenticated, TrustLevel::HelloAccepted, TrustLevel::Holder] {
                 let mut inbox = Inbox::new();
-                inbox.trust(trust);
+                inbox.raise_trust(trust);
                 receive(&mut inbox, Time::ZERO, &garbage);
                 let parsed = inbox.parse(Time::ZERO, CONN, &mut budget);
-                prop_assert!(matches!(parsed, Parsed::Bad(_) | Parsed::More), "{:?}", parsed);
+                prop_assert!(matches!(parsed, ParseOutcome::Invalid(_) | ParseOutcome::Incomplete), "{:?}", parsed);
             }
         }
     }
 
     #[test]
     fn what_is_being_sent_when_the_connection_ends_is_forgotten() {
-        let mut outgoing = Outgoing::default();
+        let mut outgoing = SendState::default();
         outgoing.push(Time::ZERO, write(1, 1).encode());
         let waiting = outgoing.bytes();
         let pieces = outgoing.next().unwrap();
@@ -546,13 +549,16 @@ mod tests {
 
     #[test]
     fn who_has_sealed_no_volume_gets_no_memory() {
-        for trust in [Trust::Unauthenticated, Trust::Greeted] {
+        for trust in [TrustLevel::Unauthenticated, TrustLevel::HelloAccepted] {
             let mut inbox = Inbox::new();
-            inbox.trust(trust);
+            inbox.raise_trust(trust);
             receive(&mut inbox, Time::ZERO, &write(1, 1).encode().head);
             let mut budget = Budget::new(1 << 20);
             let parsed = inbox.parse(Time::ZERO, CONN, &mut budget);
-            assert!(matches!(parsed, Parsed::Bad(FrameError::Header(_))), "{parsed:?}");
+            assert!(
+                matches!(parsed, ParseOutcome::Invalid(FrameError::Header(_))),
+                "{parsed:?}"
+            );
             assert_eq!(budget.used(), 0);
         }
     }
@@ -561,17 +567,23 @@ mod tests {
     fn a_frame_is_stalled_when_it_has_memory_and_little_comes() {
         let mut inbox = Inbox::new();
         let limits = DriverLimits::default();
-        inbox.trust(Trust::Holder);
+        inbox.raise_trust(TrustLevel::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
-        let held = budget.take(ConnId(2), &budget.share(None), BLOCK_BYTES);
+        let held = budget.allocate(ConnId(2), &budget.share(None), BLOCK_BYTES);
         let frame = bytes_of(write(1, 256).encode());
         let (head, data) = frame.split_at(frame.len() - 256 * BLOCK_BYTES);
         receive(&mut inbox, Time::ZERO, head);
-        assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::NoMemory));
+        assert!(matches!(
+            inbox.parse(Time::ZERO, CONN, &mut budget),
+            ParseOutcome::NoMemory
+        ));
         let later = Time::ZERO + limits.stall_timeout * 3;
         assert!(!inbox.is_stalled(later, &limits), "it has none");
         drop(held);
-        assert!(matches!(inbox.parse(later, CONN, &mut budget), Parsed::More));
+        assert!(matches!(
+            inbox.parse(later, CONN, &mut budget),
+            ParseOutcome::Incomplete
+        ));
         assert!(!inbox.is_stalled(later, &limits), "it has just got it");
         assert!(inbox.is_stalled(later + limits.stall_timeout, &limits));
         receive(&mut inbox, later + limits.stall_timeout, &data[..1]);
@@ -586,14 +598,20 @@ mod tests {
     #[test]
     fn without_memory_a_frame_waits_and_is_not_late() {
         let mut inbox = Inbox::new();
-        inbox.trust(Trust::Holder);
+        inbox.raise_trust(TrustLevel::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
-        let held = budget.take(ConnId(2), &budget.share(None), BLOCK_BYTES);
+        let held = budget.allocate(ConnId(2), &budget.share(None), BLOCK_BYTES);
         receive(&mut inbox, Time::ZERO, &bytes_of(write(1, 1).encode()));
-        assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::NoMemory));
+        assert!(matches!(
+            inbox.parse(Time::ZERO, CONN, &mut budget),
+            ParseOutcome::NoMemory
+        ));
         assert!(!inbox.is_late(Time::MAX, &DriverLimits::default()));
         drop(held);
-        assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::Frame(_)));
+        assert!(matches!(
+            inbox.parse(Time::ZERO, CONN, &mut budget),
+            ParseOutcome::Frame(_)
+        ));
     }
 
     #[test]
@@ -602,7 +620,10 @@ mod tests {
         let mut budget = Budget::new(BLOCK_BYTES);
         assert!(!inbox.is_late(Time::MAX, &DriverLimits::default()), "nothing has begun");
         receive(&mut inbox, Time::ZERO, &write(1, 0).encode().head[..20]);
-        assert!(matches!(inbox.parse(Time::ZERO, CONN, &mut budget), Parsed::More));
+        assert!(matches!(
+            inbox.parse(Time::ZERO, CONN, &mut budget),
+            ParseOutcome::Incomplete
+        ));
         let limits = DriverLimits::default();
         assert!(!inbox.is_late(Time::ZERO, &limits));
         receive(&mut inbox, Time::ZERO + limits.head_timeout / 2, &[0; 1]);

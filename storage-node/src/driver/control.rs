@@ -8,11 +8,11 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::level::Level;
 use cairn_proto::marks::Mark;
+use cairn_proto::volume_report::VolumeReport;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
@@ -20,19 +20,19 @@ use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId, Usage};
 use crate::store::MemoryShare;
 
 /// A command or query from the control thread to a device thread.
-pub(super) enum Control {
+pub(super) enum ControlMessage {
     /// Drops the listed replicas, which the metadata servers of the given cluster incarnation no longer need.
     Drop(ClusterIncarnation, Vec<HeldReplica>),
     /// Switches to the cluster incarnation on the given card.
     Incarnation(IncarnationCard),
     /// Queries the volumes stored on the device, for a metadata recovery with the given cluster incarnation.
-    Found(ClusterIncarnation, oneshot::Sender<Option<Vec<FoundVolume>>>),
+    StoredVolumes(ClusterIncarnation, oneshot::Sender<Option<Vec<VolumeReport>>>),
     /// Stores signed pages of the list of revoked keys on the device.
-    KeepRevoked(cairn_proto::revoked::RevokedPages),
+    StoreRevoked(cairn_proto::revoked::RevokedPages),
     /// Queries the signed pages of revoked keys that the device stores.
     Revoked(oneshot::Sender<Vec<bytes::Bytes>>),
     /// Delivers the result of a TCP connection attempt to another device.
-    Reached(PeerId, io::Result<TcpStream>),
+    PeerDialed(PeerId, io::Result<TcpStream>),
     /// Starts a scrub of all data on the device.
     Scrub,
     /// Changes the settings for background work, such as the scrub and compaction rates.
@@ -64,9 +64,9 @@ pub(super) enum Control {
     Hang(std::sync::mpsc::Receiver<()>),
 }
 
-/// Queue of `Control` messages, shared by the control thread and one device thread.
+/// Queue of `ControlMessage` messages, shared by the control thread and one device thread.
 pub(super) struct ControlQueue {
-    messages: Mutex<VecDeque<Control>>,
+    messages: Mutex<VecDeque<ControlMessage>>,
     limit: usize,
     stop: AtomicBool,
     event: OwnedFd,
@@ -88,7 +88,7 @@ impl ControlQueue {
     }
 
     /// Enqueues a message. Returns `false` if the queue is full, which means that the device thread is stuck.
-    pub(super) fn push(&self, message: Control) -> bool {
+    pub(super) fn push(&self, message: ControlMessage) -> bool {
         let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
         if messages.len() >= self.limit {
             return false;
@@ -100,14 +100,14 @@ impl ControlQueue {
     }
 
     /// Enqueues a message even if the queue is full. Only for messages that must not be lost and are limited in number.
-    pub(super) fn push_always(&self, message: Control) {
+    pub(super) fn push_always(&self, message: ControlMessage) {
         let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
         messages.push_back(message);
         drop(messages);
         self.wake();
     }
 
-    pub(super) fn pop(&self) -> Option<Control> {
+    pub(super) fn pop(&self) -> Option<ControlMessage> {
         self.messages.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 

@@ -12,7 +12,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
-use cairn_wire::file_lock::{DeviceLock, Usage};
+use cairn_wire::file_lock::{DeviceLock, LockMode};
 use rustix::fs::{Advice, OFlags, SeekFrom, fadvise, fcntl_getfl, seek};
 use rustix::io::Errno;
 
@@ -83,10 +83,10 @@ pub enum DeviceError {
     #[error("it is {0}: a device is a block device or a file")]
     Kind(&'static str),
     /// A system call failed.
-    #[error("{doing} failed: {error}")]
+    #[error("{operation} failed: {error}")]
     Io {
         /// Description of the operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         #[source]
         error: io::Error,
     },
@@ -107,7 +107,10 @@ pub enum DeviceError {
 }
 
 pub(super) fn io_error(doing: &'static str) -> impl Fn(io::Error) -> DeviceError {
-    move |error| DeviceError::Io { doing, error }
+    move |error| DeviceError::Io {
+        operation: doing,
+        error,
+    }
 }
 
 pub(super) fn lock_error(error: std::io::Error) -> DeviceError {
@@ -124,7 +127,7 @@ impl DeviceFile {
     /// The device is missing, in use or unusable. The error message tells the operator what to do.
     pub fn open(device: &DevicePath) -> Result<DeviceFile, DeviceError> {
         let file = match open_existing(&device.path) {
-            Err(DeviceError::Missing) if is_name_of_disk(&device.path) => return Err(DeviceError::NoDisk),
+            Err(DeviceError::Missing) if is_dev_path(&device.path) => return Err(DeviceError::NoDisk),
             Err(DeviceError::Missing) => match device.create_size {
                 // Do not create an unusable file: it would block a retry with a larger size.
                 Some(size) if size.0 / (BLOCK_BYTES as u64) < DEVICE_BLOCKS_MIN => {
@@ -135,16 +138,16 @@ impl DeviceFile {
             },
             opened => opened?,
         };
-        let lock = DeviceLock::take(&file, Usage::Write).map_err(lock_error)?;
+        let lock = DeviceLock::try_lock(&file, LockMode::Write).map_err(lock_error)?;
         let metadata = file.metadata().map_err(io_error("looking at it"))?;
         let is_block_device = metadata.file_type().is_block_device();
-        if !is_block_device && is_name_of_disk(&device.path) {
+        if !is_block_device && is_dev_path(&device.path) {
             return Err(DeviceError::NoDisk);
         }
         let bytes = if is_block_device {
             seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?
         } else {
-            fill_up(&file, metadata.len(), device.create_size)?
+            extend_file(&file, metadata.len(), device.create_size)?
         };
         let blocks = bytes / BLOCK_BYTES as u64;
         if blocks < DEVICE_BLOCKS_MIN {
@@ -207,7 +210,7 @@ impl DeviceFile {
     /// # Errors
     /// A read failed, and the readable blocks contain no superblock.
     pub fn probe(&self) -> Result<Probe, DeviceError> {
-        probe_by(|at, blocks| read_blocks(&self.file, at, blocks), self.geometry)
+        probe_with(|at, blocks| read_blocks(&self.file, at, blocks), self.geometry)
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -244,7 +247,7 @@ pub(super) fn metadata_of(path: &Path) -> Result<Metadata, DeviceError> {
 
 /// Whether `path` is below `/dev` (except `/dev/shm`), so that it can only mean a disk. A regular file there would lose
 /// acknowledged writes at the next reboot.
-fn is_name_of_disk(path: &Path) -> bool {
+fn is_dev_path(path: &Path) -> bool {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     // If the path does not exist, resolve its longest existing prefix.
     let place = path.ancestors().find_map(|part| part.canonicalize().ok());
@@ -296,7 +299,7 @@ fn drop_cached_pages(file: &File) -> Result<(), DeviceError> {
 }
 
 /// Inspects a device's content through `read`, which takes a start block and a block count.
-fn probe_by(
+fn probe_with(
     read: impl Fn(DeviceBlock, u64) -> io::Result<Bytes>,
     geometry: DiskGeometry,
 ) -> Result<Probe, DeviceError> {
@@ -333,7 +336,7 @@ fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
     }
     let blank = OpenOptions::new().write(true).create_new(true).open(path);
     let blank = blank.map_err(io_error("making it"))?;
-    fill_up(&blank, 0, Some(size))?;
+    extend_file(&blank, 0, Some(size))?;
     // Sync the directory too. Otherwise a power failure could remove a device file that holds acknowledged writes.
     blank.sync_all().map_err(io_error("making it"))?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -345,7 +348,7 @@ fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
 
 /// Extends an empty file to `size`, whether it is new or its creation was interrupted. Returns the file's length in
 /// bytes.
-fn fill_up(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, DeviceError> {
+fn extend_file(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, DeviceError> {
     match size {
         Some(size) if length == 0 => {
             file.set_len(size.0).map_err(io_error("giving it its size"))?;
@@ -532,7 +535,7 @@ mod tests {
                     .flat_map(|at| *device.peek(DeviceBlock(at)))
                     .collect()),
             };
-            probe_by(read, geometry)
+            probe_with(read, geometry)
         };
         assert!(matches!(probe(&device, &[]), Ok(Probe::Cairn(_))));
         assert!(matches!(probe(&blank, &[]), Ok(Probe::Blank)));
@@ -555,20 +558,20 @@ mod tests {
         let file = OpenOptions::new().write(true).open(&place.path).unwrap();
         file.write_all_at(b"QFI\xfb", 0).unwrap();
         let device = DeviceFile::open(&place).unwrap();
-        let Probe::Foreign { words } = device.probe().unwrap() else {
+        let Probe::Foreign { description } = device.probe().unwrap() else {
             panic!("a QCOW2 image is foreign")
         };
-        assert!(words.contains("QCOW2"), "{words}");
+        assert!(description.contains("QCOW2"), "{description}");
         drop(device);
         // What does not begin at the start of a disk is seen too.
         for (at, magic, name) in [(64 << 10, b"x".as_slice(), "something"), (65_600, b"_BHRfS_M", "Btrfs")] {
             file.set_len(0).unwrap();
             file.set_len(4 << 20).unwrap();
             file.write_all_at(magic, at).unwrap();
-            let Probe::Foreign { words } = DeviceFile::open(&place).unwrap().probe().unwrap() else {
+            let Probe::Foreign { description } = DeviceFile::open(&place).unwrap().probe().unwrap() else {
                 panic!("{name} is foreign")
             };
-            assert!(words.contains(name), "{words}");
+            assert!(description.contains(name), "{description}");
         }
         file.set_len(0).unwrap();
         file.set_len(4 << 20).unwrap();

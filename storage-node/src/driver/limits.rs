@@ -115,7 +115,7 @@ pub struct DriverLimits {
     /// Time after which an outstanding disk operation makes the device count as failed, until that operation completes.
     pub disk_timeout: Duration,
     /// Delay after a failed write before testing whether the disk accepts writes again.
-    pub trial_pause: Duration,
+    pub disk_test_delay: Duration,
     /// Minimum time for which a device stays open before it is reopened after a failed write, even if the disk accepts
     /// writes again sooner.
     pub open_min: Duration,
@@ -146,7 +146,7 @@ impl Default for DriverLimits {
             stall_timeout: Duration::from_secs(2),
             send_timeout: Duration::from_secs(30),
             disk_timeout: Duration::from_secs(60),
-            trial_pause: Duration::from_secs(30),
+            disk_test_delay: Duration::from_secs(30),
             open_min: Duration::ZERO,
             busy_poll: BUSY_POLL_DEFAULT,
             io_engine: IoEngineSetting::Auto,
@@ -169,4 +169,4 @@ pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const LOGGED_REFUSALS_MAX: u32 = 10;
 /// Maximum number of log lines about hellos, seals and traced requests, per credential and `LOG_INTERVAL`. It is high
 /// because a hypervisor may start all its VMs at once.
-pub(super) const LOGGED_ANSWERS_MAX: u32 = 1000;
+pub(super) const LOGGED_RESPONSES_MAX: u32 = 1000;

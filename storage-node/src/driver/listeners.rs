@@ -6,20 +6,20 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::sync::mpsc;
 
-use cairn_wire::local::{listen_beside, prepare_local};
-use cairn_wire::tcp::send_at_once;
+use cairn_wire::local::{listen_local, prepare_local};
+use cairn_wire::tcp::disable_send_delay;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
 use super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, SWEEP_INTERVAL};
 
 /// A newly accepted connection, being handed to the thread that will serve it.
-pub(super) struct Accepted {
+pub(super) struct AcceptedSocket {
     pub(super) socket: OwnedFd,
     /// Address of the TCP peer, or `None` for the Unix socket.
     pub(super) origin: Option<SocketAddr>,
     /// Guard whose drop lets the port accept the next connection. A connection flood therefore queues in the kernel.
-    pub(super) _turn: mpsc::Sender<()>,
+    pub(super) _accept_permit: mpsc::Sender<()>,
 }
 
 pub(super) struct Listeners {
@@ -49,7 +49,7 @@ impl Listeners {
     /// hold the name slightly longer than its TCP port.
     fn listen_locally(&mut self) -> io::Result<()> {
         if self.local.is_none() {
-            let local = listen_beside(self.address)?;
+            let local = listen_local(self.address)?;
             local.set_nonblocking(true)?;
             self.local = Some(local);
         }
@@ -83,18 +83,18 @@ impl Listeners {
             note(prepare_local(&socket));
             Ok((socket.into(), None))
         });
-        let is_nobody = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+        let would_block = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         local
             .into_iter()
             .chain([remote])
-            .filter(move |it| !it.as_ref().is_err_and(is_nobody))
+            .filter(move |it| !it.as_ref().is_err_and(would_block))
     }
 }
 
 /// Configures a TCP socket: no send delay, because responses are small and latency-sensitive, and keepalive, to detect
 /// a dead peer on an idle connection.
 pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
-    send_at_once(socket)?;
+    disable_send_delay(socket)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;

@@ -9,32 +9,32 @@ use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::message::Envelope;
 use cairn_trust::pool::Charge;
 
-use super::listeners::Accepted;
-use crate::host::{ConnId, Remote};
+use super::listeners::AcceptedSocket;
+use crate::host::{ConnId, RemotePeer};
 
 /// A message to a device thread. Each channel is identified by its own [`ConnId`].
-pub(super) enum ToDevice {
+pub(super) enum DeviceMessage {
     /// A new connection for the device thread to serve directly, because the node has no other device.
-    Accepted(Accepted),
+    Accepted(AcceptedSocket),
     /// A new channel, with its authenticated peer and the peer's description for logs. It counts against the device's
     /// limit on new channels until the charge is dropped.
-    Opened(ReturnPath, Option<Remote>, String, Charge),
+    Opened(ReturnPath, Option<RemotePeer>, String, Charge),
     /// A frame received on a channel, with its charge against the device's backlog.
     Frame(ConnId, Box<Envelope>, Charge),
     /// Reports the number of response bytes that the channel's connection has accepted. 0 means that the connection is
     /// congested but its peer is still reading.
-    Taken(ConnId, usize),
+    Consumed(ConnId, usize),
     Closed(ConnId),
 }
 
 /// A message to a relay thread.
-pub(super) enum ToRelay {
-    Accepted(Accepted),
+pub(super) enum RelayMessage {
+    Accepted(AcceptedSocket),
     Frame(ConnId, EncodedFrame),
     /// The client has sealed a volume on the channel, so it may now send frames with data.
     Sealed(ConnId),
     /// The device has consumed frames with the given flow-control cost, which can be credited back to the client.
-    Taken(ConnId, usize),
+    Consumed(ConnId, usize),
     Closed(ConnId),
     Stop,
 }
@@ -44,12 +44,12 @@ pub(super) enum ToRelay {
 pub(super) struct ReturnPath {
     pub(super) id: ConnId,
     pub(super) channel: ChannelId,
-    pub(super) relay: Arc<Mailbox<ToRelay>>,
+    pub(super) relay: Arc<Mailbox<RelayMessage>>,
 }
 
 impl Drop for ReturnPath {
     fn drop(&mut self) {
-        self.relay.send(ToRelay::Closed(self.id));
+        self.relay.send(RelayMessage::Closed(self.id));
     }
 }
 
@@ -122,15 +122,15 @@ impl<T> Drop for Receiver<T> {
 
 /// Defers wakeups, so that each receiver is woken once per event loop iteration and its messages share one commit or
 /// one send.
-pub(super) struct Batch<T>(Vec<Arc<Mailbox<T>>>);
+pub(super) struct WakeBatch<T>(Vec<Arc<Mailbox<T>>>);
 
-impl<T> Default for Batch<T> {
-    fn default() -> Batch<T> {
-        Batch(Vec::new())
+impl<T> Default for WakeBatch<T> {
+    fn default() -> WakeBatch<T> {
+        WakeBatch(Vec::new())
     }
 }
 
-impl<T> Batch<T> {
+impl<T> WakeBatch<T> {
     pub(super) fn push(&mut self, to: &Arc<Mailbox<T>>, message: T) {
         to.push(message);
         if !self.0.iter().any(|known| Arc::ptr_eq(known, to)) {

@@ -13,16 +13,16 @@ use cairn_wire::clock;
 use metrics::{Counter, counter};
 use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown};
 
-use super::auth::{Auth, Standing};
+use super::auth::{Auth, AuthState};
 use super::budget::Budget;
-use super::connection::{Connection, Parsed, Target, Trust};
+use super::connection::{Connection, ParseOutcome, ReceiveTarget, TrustLevel};
 use super::engine::Engine;
 use super::limits::{DriverLimits, LINGER, SEND_PIECES_NOW};
-use super::listeners::Accepted;
+use super::listeners::AcceptedSocket;
 use crate::host::{ConnId, HostEvent, PeerId};
 
 /// An event from `Network::poll` that the owning thread must handle.
-pub(super) enum Heard {
+pub(super) enum NetworkEvent {
     /// A frame received from a client, with its cost against the channel's flow-control window.
     Frame {
         conn: ConnId,
@@ -34,15 +34,15 @@ pub(super) enum Heard {
     /// again.
     Event(HostEvent),
     /// The connection is no longer congested: its unsent bytes have fallen below the low watermark.
-    Eased(ConnId),
+    Uncongested(ConnId),
     /// Memory is now available for a waiting channel. The caller must either reserve it or remove the channel from the
-    /// wait queue with `Budget::leave`.
-    Room(ConnId),
+    /// wait queue with `Budget::remove_waiter`.
+    MemoryAvailable(ConnId),
 }
 
 /// Allocates a process-wide unique id for a connection or channel. A device serves both kinds, and several threads
 /// create them.
-pub(super) fn new_conn() -> ConnId {
+pub(super) fn next_conn_id() -> ConnId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     ConnId(NEXT.fetch_add(1, Ordering::Relaxed))
 }
@@ -61,7 +61,7 @@ pub(super) struct Network {
     /// Connections that may have a complete frame to parse.
     pub(super) readable: VecDeque<ConnId>,
     pub(super) events: VecDeque<HostEvent>,
-    eased: Vec<ConnId>,
+    uncongested: Vec<ConnId>,
     /// Total unsent plaintext bytes of all connections.
     sending: usize,
     /// Number of direct `sendmsg` calls so far.
@@ -83,15 +83,15 @@ impl Network {
             dirty: BTreeSet::new(),
             readable: VecDeque::new(),
             events: VecDeque::new(),
-            eased: Vec::new(),
+            uncongested: Vec::new(),
             sending: 0,
             sends: 0,
             now: clock::now(),
         }
     }
 
-    pub(super) fn admit(&mut self, accepted: Accepted) {
-        let conn = new_conn();
+    pub(super) fn admit(&mut self, accepted: AcceptedSocket) {
+        let conn = next_conn_id();
         tracing::debug!(device = %self.device, %conn, origin = ?accepted.origin, "connected");
         self.accepted.increment(1);
         self.dirty.insert(conn);
@@ -103,25 +103,25 @@ impl Network {
 
     /// Returns the next frame or event. Call until it returns `None`, then call [`serve_dirty`](Self::serve_dirty).
     #[inline]
-    pub(super) fn poll(&mut self) -> Option<Heard> {
+    pub(super) fn poll(&mut self) -> Option<NetworkEvent> {
         loop {
             if let Some(event) = self.events.pop_front() {
-                return Some(Heard::Event(event));
+                return Some(NetworkEvent::Event(event));
             }
             if let Some(&conn) = self.readable.front() {
                 match self.parse(conn) {
                     None => _ = self.readable.pop_front(),
-                    heard => return heard,
+                    network_event => return network_event,
                 }
-            } else if let Some(conn) = self.eased.pop() {
+            } else if let Some(conn) = self.uncongested.pop() {
                 if !self.is_congested(conn) {
-                    return Some(Heard::Eased(conn));
+                    return Some(NetworkEvent::Uncongested(conn));
                 }
             } else {
                 let conn = self.budget.first_with_room()?;
                 match self.connections.get(&conn) {
-                    None => return Some(Heard::Room(conn)),
-                    Some(connection) if connection.closing.is_some() => self.budget.leave(conn),
+                    None => return Some(NetworkEvent::MemoryAvailable(conn)),
+                    Some(connection) if connection.closing.is_some() => self.budget.remove_waiter(conn),
                     Some(_) => self.readable.push_back(conn),
                 }
                 self.dirty.insert(conn);
@@ -131,7 +131,7 @@ impl Network {
 
     /// Parses the connection's next frame, if it has been received completely.
     #[inline]
-    fn parse(&mut self, conn: ConnId) -> Option<Heard> {
+    fn parse(&mut self, conn: ConnId) -> Option<NetworkEvent> {
         let connection = self.connections.get_mut(&conn).filter(|it| it.closing.is_none())?;
         connection.starved = false;
         loop {
@@ -139,29 +139,33 @@ impl Network {
                 connection.inbox.parse(self.now, conn, &mut self.budget),
                 connection.peer,
             ) {
-                (Parsed::Frame(envelope), None) => {
+                (ParseOutcome::Frame(envelope), None) => {
                     let (channel, bytes) = connection.inbox.last_frame();
-                    return Some(Heard::Frame {
+                    return Some(NetworkEvent::Frame {
                         conn,
                         channel,
                         cost: window_cost(bytes),
                         envelope,
                     });
                 }
-                (Parsed::Frame(envelope), Some(peer)) => {
-                    return Some(Heard::Event(HostEvent::PeerFrame { peer, envelope }));
+                (ParseOutcome::Frame(envelope), Some(peer)) => {
+                    return Some(NetworkEvent::Event(HostEvent::PeerFrame { peer, envelope }));
                 }
-                (Parsed::Bad(error), None) => return Some(Heard::Event(HostEvent::BadFrame { conn, error })),
-                (Parsed::Bad(error), Some(_)) => {
+                (ParseOutcome::Invalid(error), None) => {
+                    return Some(NetworkEvent::Event(HostEvent::BadFrame { conn, error }));
+                }
+                (ParseOutcome::Invalid(error), Some(_)) => {
                     tracing::warn!(device = %self.device, %conn, %error, "another device sent what is no frame");
-                    self.broken(conn);
+                    self.abort(conn);
                 }
-                (Parsed::More, _) => match connection.inbox.decrypt(self.now, &mut connection.outgoing.wire) {
-                    Ok(true) => continue,
-                    Ok(false) => {}
-                    Err(error) => self.tls_failed(conn, &error),
-                },
-                (Parsed::NoMemory, _) => connection.starved = true,
+                (ParseOutcome::Incomplete, _) => {
+                    match connection.inbox.decrypt(self.now, &mut connection.outgoing.wire) {
+                        Ok(true) => continue,
+                        Ok(false) => {}
+                        Err(error) => self.tls_failed(conn, &error),
+                    }
+                }
+                (ParseOutcome::NoMemory, _) => connection.starved = true,
             }
             return None;
         }
@@ -192,9 +196,9 @@ impl Network {
         connection.is_none_or(|it| it.outgoing.is_stuck(self.now, self.limits.stall_timeout))
     }
 
-    pub(super) fn trust(&mut self, conn: ConnId, trust: Trust) {
+    pub(super) fn trust(&mut self, conn: ConnId, trust: TrustLevel) {
         if let Some(connection) = self.connections.get_mut(&conn) {
-            connection.inbox.trust(trust);
+            connection.inbox.raise_trust(trust);
         }
     }
 
@@ -224,7 +228,7 @@ impl Network {
         counter!("cairn_node_connections_closed_total", "device" => self.device.clone(), "why" => why).increment(1);
     }
 
-    pub(super) fn received(&mut self, conn: ConnId, target: Target, result: io::Result<usize>) {
+    pub(super) fn handle_received(&mut self, conn: ConnId, target: ReceiveTarget, result: io::Result<usize>) {
         self.dirty.insert(conn);
         let connection = self
             .connections
@@ -240,18 +244,18 @@ impl Network {
                 Ok(_) => tracing::debug!(device = %self.device, %conn, "disconnected by the peer"),
                 Err(error) => tracing::debug!(device = %self.device, %conn, %error, "disconnected"),
             }
-            return self.broken(conn);
+            return self.abort(conn);
         }
-        match connection.standing {
-            Standing::Local | Standing::Known(_) => self.readable.push_back(conn),
-            Standing::Unauthenticated(..) | Standing::Called(_) => {
-                self.auth.pending_connections.heard(&conn);
+        match connection.auth_state {
+            AuthState::Local | AuthState::Authenticated(_) => self.readable.push_back(conn),
+            AuthState::Unauthenticated(..) | AuthState::Outgoing(_) => {
+                self.auth.pending_connections.mark_active(&conn);
                 self.auth.waiting.push_back(conn);
             }
         }
     }
 
-    pub(super) fn sent(&mut self, conn: ConnId, result: io::Result<usize>) {
+    pub(super) fn handle_sent(&mut self, conn: ConnId, result: io::Result<usize>) {
         self.dirty.insert(conn);
         let connection = self
             .connections
@@ -263,16 +267,16 @@ impl Network {
             tracing::debug!(device = %self.device, %conn, %error, "can't send");
             self.sending -= connection.outgoing.discard();
             if connection.closing.is_none() {
-                self.broken(conn);
+                self.abort(conn);
             }
             return;
         }
-        self.eased(conn);
+        self.clear_congestion(conn);
     }
 
     /// Closes a connection immediately, discards its unsent bytes, and emits a disconnect event.
-    pub(super) fn broken(&mut self, conn: ConnId) {
-        self.auth.pending_connections.leave(&conn);
+    pub(super) fn abort(&mut self, conn: ConnId) {
+        self.auth.pending_connections.remove(&conn);
         self.auth.waiting.retain(|waiting| *waiting != conn);
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         connection.closing = Some(self.now);
@@ -281,7 +285,7 @@ impl Network {
         let event = match connection.peer {
             Some(peer) => {
                 self.peers.remove(&peer);
-                HostEvent::PeerEnded { peer }
+                HostEvent::PeerDisconnected { peer }
             }
             None => HostEvent::Disconnected { conn },
         };
@@ -318,7 +322,7 @@ impl Network {
             let address = &self.connections[&conn].address;
             tracing::warn!(device = %self.device, %conn, %address, "closing the connection: {why}");
             self.count_closed("slow");
-            self.broken(conn);
+            self.abort(conn);
         }
         // Revisit closing connections, whose linger deadline may have passed.
         let closing = self.connections.iter().filter(|(_, c)| c.closing.is_some());
@@ -332,7 +336,7 @@ impl Network {
             let Some(connection) = self.connections.get_mut(&conn) else {
                 continue;
             };
-            self.sending -= connection.outgoing.seal();
+            self.sending -= connection.outgoing.encrypt();
             if connection.shut {
                 self.sending -= connection.outgoing.discard();
             } else if let Some(pieces) = connection.outgoing.next() {
@@ -357,7 +361,7 @@ impl Network {
             }
             if connection.shut && connection.inbox.is_idle() && connection.outgoing.is_idle() {
                 self.connections.remove(&conn);
-                self.budget.leave(conn);
+                self.budget.remove_waiter(conn);
             }
         }
     }
@@ -371,7 +375,7 @@ impl Network {
         if connection.shut {
             return;
         }
-        self.sending -= connection.outgoing.seal();
+        self.sending -= connection.outgoing.encrypt();
         let mut slices = [IoSlice::new(&[]); SEND_PIECES_NOW];
         let used = connection.outgoing.slices(&mut slices);
         if used == 0 {
@@ -382,17 +386,17 @@ impl Network {
         let mut no_extras = SendAncillaryBuffer::default();
         if let Ok(count) = sendmsg(&connection.socket, &slices[..used], &mut no_extras, flags) {
             self.sending -= connection.outgoing.sent(self.now, count);
-            self.eased(conn);
+            self.clear_congestion(conn);
         }
     }
 
     /// Clears the congested state of a connection if its unsent bytes have fallen below the low watermark.
-    fn eased(&mut self, conn: ConnId) {
+    fn clear_congestion(&mut self, conn: ConnId) {
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         if connection.congested && connection.outgoing.bytes() < self.limits.send_bytes_low {
             connection.congested = false;
-            connection.inbox.wait_is_over(self.now);
-            self.eased.push(conn);
+            connection.inbox.reset_stall_timer(self.now);
+            self.uncongested.push(conn);
             // Resume the connection in the next loop iteration, without sleeping first.
             self.dirty.insert(conn);
         }

@@ -10,7 +10,7 @@ use cairn_wire::clock;
 
 use super::control::ControlQueue;
 use super::engine::{Completion, Engine};
-use super::room::promise_at_opening;
+use super::preallocate::preallocate_on_open;
 use super::thread::DriverError;
 use crate::store::limits::DEVICE_BLOCKS_MAX;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
@@ -64,7 +64,7 @@ pub(super) fn open(
     control: &ControlQueue,
 ) -> Result<Store, DriverError> {
     let mut store = Store::open(expect, geometry, limits, clock::now());
-    let mut tell_at = clock::now() + PROGRESS_INTERVAL;
+    let mut log_at = clock::now() + PROGRESS_INTERVAL;
     loop {
         while let Some(action) = store.poll_action() {
             match action {
@@ -72,25 +72,25 @@ pub(super) fn open(
                 StoreAction::Reply(ticket, _) => unreachable!("{ticket:?} was not asked"),
             }
         }
-        if let Some(wanted) = store.room_wanted(clock::now()) {
-            store.set_room(clock::now(), promise_at_opening(file, wanted));
+        if let Some(wanted) = store.prealloc_request(clock::now()) {
+            store.set_preallocated(clock::now(), preallocate_on_open(file, wanted));
             continue;
         }
         match store.state() {
             StoreState::Open => {
-                tell_damage(&store);
+                log_damage(&store);
                 return Ok(store);
             }
             StoreState::Refused(error) => return Err(DriverError::Store(error)),
             StoreState::Poisoned(error) => {
                 return Err(DriverError::Io {
-                    doing: "recovering the device",
+                    operation: "recovering the device",
                     error: io::Error::from_raw_os_error(error.errno),
                 });
             }
             StoreState::Opening(_) if control.is_stopping() => return Err(DriverError::Stopped),
-            StoreState::Opening(progress) if clock::now() >= tell_at => {
-                tell_at = clock::now() + PROGRESS_INTERVAL;
+            StoreState::Opening(progress) if clock::now() >= log_at => {
+                log_at = clock::now() + PROGRESS_INTERVAL;
                 let device = store.identity().map(|identity| identity.device.uuid);
                 tracing::info!(?device, "still opening: {progress}");
             }
@@ -113,7 +113,7 @@ pub(super) fn open(
 }
 
 /// Logs the damage found while opening the store, including damage that was harmless because a good copy existed.
-fn tell_damage(store: &Store) {
+fn log_damage(store: &Store) {
     let counters = store.counters();
     let copies = counters.superblocks_damaged;
     let checkpoints = counters.checkpoints_damaged;
@@ -135,7 +135,7 @@ fn tell_damage(store: &Store) {
 
 pub(super) fn engine_error(error: io::Error) -> DriverError {
     DriverError::Io {
-        doing: "waiting for I/O completions",
+        operation: "waiting for I/O completions",
         error,
     }
 }

@@ -18,13 +18,13 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::budget::Owner;
 use super::control::ControlQueue;
 use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, RELAYS_MAX};
-use super::listeners::{Accepted, Listeners};
-use super::mailbox::{Mailbox, ToDevice, ToRelay};
+use super::listeners::{AcceptedSocket, Listeners};
+use super::mailbox::{DeviceMessage, Mailbox, RelayMessage};
 use super::relay::RelayThread;
 
 /// Handle through which the port and the relays send to one device thread.
-pub(super) struct Entrance {
-    pub(super) mailbox: Arc<Mailbox<ToDevice>>,
+pub(super) struct DeviceEndpoint {
+    pub(super) mailbox: Arc<Mailbox<DeviceMessage>>,
     control: Arc<ControlQueue>,
     /// Limits the total cost of the frames that were sent to the device thread but not yet consumed.
     pub(super) backlog: Pool<Owner>,
@@ -34,26 +34,26 @@ pub(super) struct Entrance {
 
 /// Registry of the devices reachable through a port.
 #[derive(Default)]
-pub(super) struct Devices {
-    entrances: Mutex<BTreeMap<DeviceUuid, Arc<Entrance>>>,
+pub(super) struct DeviceRegistry {
+    endpoints: Mutex<BTreeMap<DeviceUuid, Arc<DeviceEndpoint>>>,
     /// Number of devices in the node's configuration, including those not currently served.
     configured: AtomicUsize,
     is_closed: AtomicBool,
 }
 
-impl Devices {
-    fn served(&self) -> MutexGuard<'_, BTreeMap<DeviceUuid, Arc<Entrance>>> {
-        let mut entrances = self.entrances.lock().unwrap_or_else(PoisonError::into_inner);
+impl DeviceRegistry {
+    fn served(&self) -> MutexGuard<'_, BTreeMap<DeviceUuid, Arc<DeviceEndpoint>>> {
+        let mut entrances = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         entrances.retain(|_, it| !it.control.is_stopping() && !it.mailbox.is_closed());
         entrances
     }
 
-    pub(super) fn find(&self, device: DeviceUuid) -> Option<Arc<Entrance>> {
+    pub(super) fn find(&self, device: DeviceUuid) -> Option<Arc<DeviceEndpoint>> {
         self.served().get(&device).cloned()
     }
 
     /// Returns the node's device if exactly one is configured and it is being served.
-    pub(super) fn only(&self) -> Option<Arc<Entrance>> {
+    pub(super) fn sole_device(&self) -> Option<Arc<DeviceEndpoint>> {
         let is_alone = self.configured.load(Ordering::Relaxed) == 1;
         self.served().values().next().filter(|_| is_alone).cloned()
     }
@@ -63,7 +63,7 @@ impl Devices {
 pub struct Port {
     address: SocketAddr,
     backlog_bytes: usize,
-    devices: Arc<Devices>,
+    devices: Arc<DeviceRegistry>,
     event: Arc<OwnedFd>,
     /// Dropping this sender lets the port thread start accepting connections.
     start: Option<mpsc::Sender<()>>,
@@ -77,7 +77,7 @@ impl Port {
     /// The address is in use, or the thread cannot be spawned.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: DriverLimits) -> io::Result<Port> {
         let listeners = Listeners::bind(address)?;
-        let devices = Arc::<Devices>::default();
+        let devices = Arc::<DeviceRegistry>::default();
         let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
         let acceptor = Acceptor {
             devices: devices.clone(),
@@ -126,8 +126,8 @@ impl Port {
     }
 
     /// Routes clients to `device` until its thread stops. Clients wait while the device is being opened.
-    pub(super) fn add(&self, device: DeviceUuid, mailbox: Arc<Mailbox<ToDevice>>, control: Arc<ControlQueue>) {
-        let entrance = Entrance {
+    pub(super) fn add(&self, device: DeviceUuid, mailbox: Arc<Mailbox<DeviceMessage>>, control: Arc<ControlQueue>) {
+        let entrance = DeviceEndpoint {
             mailbox,
             control,
             backlog: Pool::new(self.backlog_bytes),
@@ -145,7 +145,7 @@ impl Drop for Port {
             .take()
             .and_then(|thread| thread.join().ok())
             .unwrap_or_default();
-        relays.iter().for_each(|relay| relay.mailbox.send(ToRelay::Stop));
+        relays.iter().for_each(|relay| relay.mailbox.send(RelayMessage::Stop));
         relays.into_iter().for_each(|relay| drop(relay.thread.join()));
     }
 }
@@ -158,7 +158,7 @@ impl std::fmt::Debug for Port {
 
 /// State of the thread that accepts connections.
 struct Acceptor {
-    devices: Arc<Devices>,
+    devices: Arc<DeviceRegistry>,
     identity: Identity,
     limits: DriverLimits,
     /// Relay threads in round-robin order. The last one received the most recent connection.
@@ -186,14 +186,18 @@ impl Acceptor {
 
     fn hand_over(&mut self, socket: OwnedFd, origin: Option<SocketAddr>) -> io::Result<()> {
         let (_turn, taken) = mpsc::channel();
-        let accepted = Accepted { socket, origin, _turn };
-        let only = self.devices.only();
+        let accepted = AcceptedSocket {
+            socket,
+            origin,
+            _accept_permit: _turn,
+        };
+        let only = self.devices.sole_device();
         match &only {
-            Some(device) => device.mailbox.send(ToDevice::Accepted(accepted)),
-            None => self.next_relay()?.mailbox.send(ToRelay::Accepted(accepted)),
+            Some(device) => device.mailbox.send(DeviceMessage::Accepted(accepted)),
+            None => self.next_relay()?.mailbox.send(RelayMessage::Accepted(accepted)),
         }
         // Stop waiting if the receiver changes, so that a hung device blocks the port only while it is the only device.
-        let is_same = || self.devices.only().as_ref().map(Arc::as_ptr) == only.as_ref().map(Arc::as_ptr);
+        let is_same = || self.devices.sole_device().as_ref().map(Arc::as_ptr) == only.as_ref().map(Arc::as_ptr);
         while taken.recv_timeout(ACCEPT_PAUSE) == Err(RecvTimeoutError::Timeout) && is_same() && !self.is_closed() {}
         Ok(())
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_wire::file_lock::{DeviceLock, Usage};
+use cairn_wire::file_lock::{DeviceLock, LockMode};
 use rustix::fs::{OFlags, SeekFrom, seek};
 
 use super::device::{DeviceError, has_volatile_cache, io_error, lock_error, metadata_of, open_direct};
@@ -40,7 +40,7 @@ impl DeviceReader {
         let metadata = metadata_of(path)?;
         let opened = open_direct(OpenOptions::new().read(true), path, OFlags::empty());
         let file = opened.map_err(io_error("opening it for reading"))?;
-        let lock = DeviceLock::take(&file, Usage::Read).map_err(lock_error)?;
+        let lock = DeviceLock::try_lock(&file, LockMode::Read).map_err(lock_error)?;
         let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?;
         let is_block_device = metadata.file_type().is_block_device();
         Ok(DeviceReader {

@@ -26,22 +26,26 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::budget::Budget;
 use super::channels::data_of;
-use super::connection::Trust;
+use super::connection::TrustLevel;
 use super::engine::{Completion, Engine};
 use super::limits::{DriverLimits, SWEEP_INTERVAL};
-use super::mailbox::{Batch, Mailbox, Receiver, ReturnPath, ToDevice, ToRelay};
-use super::network::{Heard, Network, new_conn};
-use super::port::{Devices, Entrance};
-use crate::host::{ConnId, HostEvent, Remote};
+use super::mailbox::{DeviceMessage, Mailbox, Receiver, RelayMessage, ReturnPath, WakeBatch};
+use super::network::{Network, NetworkEvent, next_conn_id};
+use super::port::{DeviceEndpoint, DeviceRegistry};
+use crate::host::{ConnId, HostEvent, RemotePeer};
 
 /// Handle of a running relay thread.
 pub(super) struct RelayThread {
-    pub(super) mailbox: Arc<Mailbox<ToRelay>>,
+    pub(super) mailbox: Arc<Mailbox<RelayMessage>>,
     pub(super) thread: JoinHandle<()>,
 }
 
 impl RelayThread {
-    pub(super) fn start(devices: Arc<Devices>, identity: Identity, limits: DriverLimits) -> io::Result<RelayThread> {
+    pub(super) fn start(
+        devices: Arc<DeviceRegistry>,
+        identity: Identity,
+        limits: DriverLimits,
+    ) -> io::Result<RelayThread> {
         let event = eventfd(0, EventfdFlags::CLOEXEC)?;
         let mailbox = Mailbox::new(event.try_clone()?);
         let mail = Receiver(mailbox.clone());
@@ -53,7 +57,7 @@ impl RelayThread {
                     network: Network::new("all".to_string(), identity, limits, budget),
                     devices,
                     mail,
-                    batch: Batch::default(),
+                    batch: WakeBatch::default(),
                     clients: BTreeMap::new(),
                     unused: PendingConnections::default(),
                     routes: BTreeMap::new(),
@@ -70,7 +74,7 @@ impl RelayThread {
 
 /// A connection whose peer is authenticated.
 struct Client {
-    remote: Option<Remote>,
+    remote: Option<RemotePeer>,
     /// Whether the client's first hello requested multiplexed channels. If not, the connection closes when its only
     /// session ends.
     is_shared: bool,
@@ -84,27 +88,27 @@ struct Route {
     id: ConnId,
     conn: ConnId,
     channel: ChannelId,
-    device: Arc<Entrance>,
+    device: Arc<DeviceEndpoint>,
     /// Share of the device's backlog that belongs to the client's key.
     backlog: Share,
     is_sealed: bool,
     /// Used part of the flow-control window: the cost of the frames not yet credited back to the client.
     window_used: usize,
     /// Bytes of responses that the device still counts as unsent.
-    answered: usize,
+    response_bytes: usize,
 }
 
 impl Drop for Route {
     fn drop(&mut self) {
-        self.device.mailbox.send(ToDevice::Closed(self.id));
+        self.device.mailbox.send(DeviceMessage::Closed(self.id));
     }
 }
 
 struct Relay {
     network: Network,
-    devices: Arc<Devices>,
-    mail: Receiver<ToRelay>,
-    batch: Batch<ToDevice>,
+    devices: Arc<DeviceRegistry>,
+    mail: Receiver<RelayMessage>,
+    batch: WakeBatch<DeviceMessage>,
     clients: BTreeMap<ConnId, Client>,
     /// Limits the number of connections without a channel. The devices limit the others.
     unused: PendingConnections<ConnId>,
@@ -116,15 +120,15 @@ impl Relay {
     fn run(mut self, mut engine: Engine, event: &Rc<OwnedFd>) -> io::Result<()> {
         let mut busy_poll = BusyPoll::up_to(self.network.limits.busy_poll);
         let mut next_sweep = Time::ZERO;
-        let pulse = cairn_wire::pulse::Pulse::vital();
+        let pulse = cairn_wire::liveness::ThreadLiveness::register_essential();
         engine.wait_for(event);
         loop {
             pulse.beat();
             self.network.now = clock::now();
             while let Some(completion) = engine.completion() {
                 match completion {
-                    Completion::Received(conn, target, result) => self.network.received(conn, target, result),
-                    Completion::Sent(conn, result) => self.network.sent(conn, result),
+                    Completion::Received(conn, target, result) => self.network.handle_received(conn, target, result),
+                    Completion::Sent(conn, result) => self.network.handle_sent(conn, result),
                     Completion::Woken => engine.wait_for(event),
                     Completion::Disk(_) => unreachable!("a relay has no disk"),
                 }
@@ -134,9 +138,9 @@ impl Relay {
                 next_sweep = self.network.now + SWEEP_INTERVAL;
                 self.sweep();
             }
-            self.network.shake_hands();
-            while let Some(heard) = self.network.poll() {
-                self.handle(heard);
+            self.network.poll_handshakes();
+            while let Some(network_event) = self.network.poll() {
+                self.handle(network_event);
             }
             self.batch.flush();
             self.network.serve_dirty(&mut engine, self.is_stopping);
@@ -155,13 +159,14 @@ impl Relay {
         self.network.sweep();
         // Report the remaining response bytes, which would otherwise add up at the device across idle channels. A
         // congested connection that still progresses reports 0, so that the device does not consider it stalled.
-        for route in self.routes.values_mut().filter(|route| route.answered > 0) {
+        for route in self.routes.values_mut().filter(|route| route.response_bytes > 0) {
             let bytes = match self.network.is_congested(route.conn) {
-                false => std::mem::take(&mut route.answered),
+                false => std::mem::take(&mut route.response_bytes),
                 true if self.network.is_stalled(route.conn) => continue,
                 true => 0,
             };
-            self.batch.push(&route.device.mailbox, ToDevice::Taken(route.id, bytes));
+            self.batch
+                .push(&route.device.mailbox, DeviceMessage::Consumed(route.id, bytes));
         }
         let is_late =
             |it: &Client| it.channels.is_empty() && it.unused_since + UNAUTHENTICATED_TIMEOUT <= self.network.now;
@@ -171,15 +176,15 @@ impl Relay {
         }
     }
 
-    fn handle(&mut self, heard: Heard) {
-        match heard {
-            Heard::Frame {
+    fn handle(&mut self, network_event: NetworkEvent) {
+        match network_event {
+            NetworkEvent::Frame {
                 conn,
                 channel,
                 cost,
                 envelope,
-            } => self.frame(conn, channel, cost, envelope),
-            Heard::Event(HostEvent::Connected { conn, remote }) => {
+            } => self.handle_frame(conn, channel, cost, envelope),
+            NetworkEvent::Event(HostEvent::Connected { conn, remote }) => {
                 let client = Client {
                     remote,
                     is_shared: false,
@@ -189,22 +194,24 @@ impl Relay {
                 self.clients.insert(conn, client);
                 self.note_unused(conn, remote);
             }
-            Heard::Event(HostEvent::BadFrame { conn, error }) => {
+            NetworkEvent::Event(HostEvent::BadFrame { conn, error }) => {
                 tracing::info!(%conn, address = self.network.address(conn), "closing the connection: {error}");
                 self.refuse(conn, "bad-frame");
             }
-            Heard::Event(HostEvent::Disconnected { conn }) => self.close(conn),
-            Heard::Eased(conn) => {
+            NetworkEvent::Event(HostEvent::Disconnected { conn }) => self.close(conn),
+            NetworkEvent::Uncongested(conn) => {
                 let routes = self.clients.get(&conn).into_iter().flat_map(|it| it.channels.values());
                 for id in routes.copied().collect::<Vec<_>>() {
-                    self.take_answers(id);
+                    self.ack_responses(id);
                 }
             }
-            Heard::Event(_) | Heard::Room(_) => unreachable!("a relay calls nobody, and its budget is for connections"),
+            NetworkEvent::Event(_) | NetworkEvent::MemoryAvailable(_) => {
+                unreachable!("a relay calls nobody, and its budget is for connections")
+            }
         }
     }
 
-    fn frame(&mut self, conn: ConnId, channel: ChannelId, cost: usize, mut envelope: Envelope) {
+    fn handle_frame(&mut self, conn: ConnId, channel: ChannelId, cost: usize, mut envelope: Envelope) {
         let Some(client) = self.clients.get(&conn) else { return };
         if !client.is_shared && channel != ChannelId::FIRST {
             return self.refuse(conn, "unexpected");
@@ -234,7 +241,7 @@ impl Relay {
         route.window_used += cost;
         self.batch.push(
             &device.mailbox,
-            ToDevice::Frame(id, Box::new(envelope), route.backlog.charge(cost)),
+            DeviceMessage::Frame(id, Box::new(envelope), route.backlog.charge(cost)),
         );
     }
 
@@ -242,24 +249,24 @@ impl Relay {
     fn open(&mut self, conn: ConnId, channel: ChannelId, correlation: Correlation, hello: &Hello) -> Option<ConnId> {
         let client = self.clients.get_mut(&conn)?;
         client.is_shared |= hello.features & features::CHANNELS != 0;
-        self.network.trust(conn, Trust::Greeted);
+        self.network.trust(conn, TrustLevel::HelloAccepted);
         if client.is_shared {
-            tell(&mut self.network, conn, channel, Message::Credit(Credit { bytes: 0 }));
+            send_message(&mut self.network, conn, channel, Message::Credit(Credit { bytes: 0 }));
         }
         let Some(device) = self.devices.find(hello.device.uuid) else {
-            let words = format!(
+            let message = format!(
                 "this node does not serve device {}: ask the metadata servers where that is now",
                 hello.device
             );
             let failed = Envelope::new(
                 correlation,
-                Message::Failed(Failed::new(FailureKind::WrongDevice, words)),
+                Message::Failed(Failed::new(FailureKind::WrongDevice, message)),
             );
             self.network.enqueue(conn, failed.encode().on_channel(channel));
             self.end_channel(conn, channel);
             return None;
         };
-        if client.channels.is_empty() && self.devices.only().is_some() {
+        if client.channels.is_empty() && self.devices.sole_device().is_some() {
             // The node's only device is being served again. Make the client reconnect, so that it bypasses the relay.
             self.close(conn);
             return None;
@@ -271,9 +278,9 @@ impl Relay {
             self.end_channel(conn, channel);
             return None;
         }
-        let id = new_conn();
+        let id = next_conn_id();
         let relay = self.mail.0.clone();
-        let opened = ToDevice::Opened(
+        let opened = DeviceMessage::Opened(
             ReturnPath { id, channel, relay },
             client.remote,
             self.network.address(conn).to_string(),
@@ -281,7 +288,7 @@ impl Relay {
         );
         self.batch.push(&device.mailbox, opened);
         client.channels.insert(channel, id);
-        self.unused.leave(&conn);
+        self.unused.remove(&conn);
         self.routes.insert(
             id,
             Route {
@@ -292,36 +299,36 @@ impl Relay {
                 device,
                 is_sealed: false,
                 window_used: 0,
-                answered: 0,
+                response_bytes: 0,
             },
         );
         Some(id)
     }
 
-    fn handle_mail(&mut self, mail: ToRelay) {
+    fn handle_mail(&mut self, mail: RelayMessage) {
         match mail {
-            ToRelay::Accepted(accepted) => self.network.admit(accepted),
-            ToRelay::Frame(id, frame) => {
+            RelayMessage::Accepted(accepted) => self.network.admit(accepted),
+            RelayMessage::Frame(id, frame) => {
                 let Some(route) = self.routes.get_mut(&id) else { return };
-                route.answered += frame.len();
+                route.response_bytes += frame.len();
                 self.network.enqueue(route.conn, frame);
-                self.take_answers(id);
+                self.ack_responses(id);
             }
-            ToRelay::Sealed(id) => {
+            RelayMessage::Sealed(id) => {
                 let Some(route) = self.routes.get_mut(&id) else { return };
                 route.is_sealed = true;
-                self.network.trust(route.conn, Trust::Holder);
+                self.network.trust(route.conn, TrustLevel::Holder);
             }
-            ToRelay::Taken(id, cost) => {
+            RelayMessage::Consumed(id, cost) => {
                 let Some(route) = self.routes.get_mut(&id) else { return };
                 route.window_used -= cost;
                 if self.clients[&route.conn].is_shared {
                     let credit = Message::Credit(Credit { bytes: cost as u64 });
-                    tell(&mut self.network, route.conn, route.channel, credit);
+                    send_message(&mut self.network, route.conn, route.channel, credit);
                 }
             }
-            ToRelay::Closed(id) => self.close_route(id),
-            ToRelay::Stop => {
+            RelayMessage::Closed(id) => self.close_route(id),
+            RelayMessage::Stop => {
                 self.is_stopping = true;
                 self.network.open().into_iter().for_each(|conn| self.close(conn));
             }
@@ -330,12 +337,12 @@ impl Relay {
 
     /// Reports the accumulated response bytes to the device as taken, so that it can send more, unless the client's
     /// connection is congested.
-    fn take_answers(&mut self, id: ConnId) {
+    fn ack_responses(&mut self, id: ConnId) {
         let route = self.routes.get_mut(&id).expect("the caller has looked");
-        if route.answered >= self.network.limits.send_bytes_low / 2 && !self.network.is_congested(route.conn) {
+        if route.response_bytes >= self.network.limits.send_bytes_low / 2 && !self.network.is_congested(route.conn) {
             self.batch.push(
                 &route.device.mailbox,
-                ToDevice::Taken(id, std::mem::take(&mut route.answered)),
+                DeviceMessage::Consumed(id, std::mem::take(&mut route.response_bytes)),
             );
         }
     }
@@ -355,14 +362,14 @@ impl Relay {
     /// Notifies the client that a channel is closed. A connection without multiplexing is closed instead.
     fn end_channel(&mut self, conn: ConnId, channel: ChannelId) {
         match self.clients.get(&conn).is_some_and(|client| client.is_shared) {
-            true => tell(&mut self.network, conn, channel, Message::Close(Empty)),
+            true => send_message(&mut self.network, conn, channel, Message::Close(Empty)),
             false => self.close(conn),
         }
     }
 
-    fn note_unused(&mut self, conn: ConnId, remote: Option<Remote>) {
+    fn note_unused(&mut self, conn: ConnId, remote: Option<RemotePeer>) {
         let from = remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| remote.address);
-        if let Some(displaced) = self.unused.enter(conn, from) {
+        if let Some(displaced) = self.unused.admit(conn, from) {
             self.refuse(displaced, "displaced");
         }
     }
@@ -375,7 +382,7 @@ impl Relay {
 
     fn close(&mut self, conn: ConnId) {
         self.network.close(conn);
-        self.unused.leave(&conn);
+        self.unused.remove(&conn);
         for id in self
             .clients
             .remove(&conn)
@@ -387,7 +394,7 @@ impl Relay {
     }
 }
 
-fn tell(network: &mut Network, conn: ConnId, channel: ChannelId, message: Message) {
+fn send_message(network: &mut Network, conn: ConnId, channel: ChannelId, message: Message) {
     network.enqueue(
         conn,
         Envelope::new(Correlation(0), message).encode().on_channel(channel),

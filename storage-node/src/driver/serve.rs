@@ -20,17 +20,17 @@ use cairn_wire::clock;
 
 use super::budget::Budget;
 use super::channels::Channel;
-use super::connection::Trust;
-use super::control::{Control, ControlQueue};
+use super::connection::TrustLevel;
+use super::control::{ControlMessage, ControlQueue};
+use super::device_metrics::DeviceMetrics;
+use super::disk_test::{DiskTest, TRIAL};
 use super::engine::{Completion, Engine};
-use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_ANSWERS_MAX, LOGGED_REFUSALS_MAX, SWEEP_INTERVAL};
+use super::limits::{DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_REFUSALS_MAX, LOGGED_RESPONSES_MAX, SWEEP_INTERVAL};
 use super::log_quota::LogQuota;
-use super::mailbox::{Batch, Receiver, ToDevice, ToRelay};
-use super::meters::Meters;
-use super::network::{Heard, Network};
+use super::mailbox::{DeviceMessage, Receiver, RelayMessage, WakeBatch};
+use super::network::{Network, NetworkEvent};
 use super::open::engine_error;
 use super::thread::DriverError;
-use super::trial::{TRIAL, Trial};
 use crate::host::{CloseReason, ConnId, DeviceHost, HostAction, HostEvent, HostStatus, PeerId, ReplicaStore};
 
 /// Maximum time for which the event loop sleeps, used when no timer is pending.
@@ -42,15 +42,15 @@ const IDLE: Duration = Duration::from_secs(10);
 /// The loop owns the I/O engine, the device file and the host. It also owns the connections that it serves directly
 /// (`network`), and the channels that relay threads forward to it (`channels`).
 ///
-/// Inputs are I/O completions, `Control` messages from the node's control thread, `ToDevice` messages from the port and
-/// the relays, and timers. Outputs are disk operations, frames to clients and other devices, and `ToRelay` messages.
+/// Inputs are I/O completions, `ControlMessage` messages from the node's control thread, `DeviceMessage` messages from the port and
+/// the relays, and timers. Outputs are disk operations, frames to clients and other devices, and `RelayMessage` messages.
 ///
 /// Each iteration of `run` does the following:
 /// 1. Drains the engine's completions, and passes disk results and parsed frames to the host.
 /// 2. Handles control messages and messages from relays.
 /// 3. Runs expired timers, and a few TLS handshake steps.
 /// 4. Preallocates file space if the store needs it.
-/// 5. Executes the host's actions (`act`), and starts socket sends and receives.
+/// 5. Executes the host's actions (`execute_actions`), and starts socket sends and receives.
 /// 6. Submits the queued operations, and waits for a completion or the next timer.
 ///
 /// For example, a write arrives as a receive completion, is parsed into a frame, and goes to the host. The host emits
@@ -59,7 +59,7 @@ const IDLE: Duration = Duration::from_secs(10);
 ///
 /// On a stop request the loop stops reading new requests, gives those in flight up to `DRAIN_TIMEOUT` to complete,
 /// closes the connections, and lets the store write a checkpoint.
-pub(super) struct Serving {
+pub(super) struct DeviceLoop {
     pub(super) engine: Engine,
     pub(super) file: Arc<OwnedFd>,
     pub(super) host: DeviceHost,
@@ -69,46 +69,46 @@ pub(super) struct Serving {
     pub(super) channels: BTreeMap<ConnId, Channel>,
     /// Total bytes of responses on all channels that the relays have not yet reported as taken.
     pub(super) unsent: usize,
-    pub(super) mail: Receiver<ToDevice>,
-    pub(super) batch: Batch<ToRelay>,
+    pub(super) mail: Receiver<DeviceMessage>,
+    pub(super) batch: WakeBatch<RelayMessage>,
     event: Rc<OwnedFd>,
     pub(super) control: Arc<ControlQueue>,
     pub(super) limits: DriverLimits,
-    pub(super) meters: Meters,
+    pub(super) metrics: DeviceMetrics,
     busy_poll: BusyPoll,
     run_queue: RunQueue,
     logged_refusals: LogQuota,
-    logged_answers: LogQuota,
+    logged_responses: LogQuota,
     /// Connection attempts to other devices that are in progress, each with the card of its target device.
-    pub(super) reaching: BTreeMap<PeerId, Arc<DeviceCard>>,
+    pub(super) dialing: BTreeMap<PeerId, Arc<DeviceCard>>,
     /// Number of running helper threads that connect to other devices, including those whose attempt was cancelled.
-    pub(super) reach_threads: usize,
+    pub(super) dial_threads: usize,
     next_sweep: Time,
     pub(super) opened: Time,
     /// State of the periodic test of whether a failed device's disk accepts writes again.
-    pub(super) trial: Trial,
+    pub(super) disk_test: DiskTest,
     /// Deadline for exiting, set once the thread has been asked to stop.
-    pub(super) end_by: Option<Time>,
-    has_told_stopping: bool,
+    pub(super) stop_deadline: Option<Time>,
+    has_sent_stopping: bool,
     pub(super) now: Time,
 }
 
-impl Serving {
+impl DeviceLoop {
     pub(super) fn new(
         engine: Engine,
         file: Arc<OwnedFd>,
         host: DeviceHost,
         device: DeviceId,
-        (mail, identity): (Receiver<ToDevice>, Identity),
+        (mail, identity): (Receiver<DeviceMessage>, Identity),
         limits: DriverLimits,
         control: Arc<ControlQueue>,
-    ) -> Result<Serving, DriverError> {
+    ) -> Result<DeviceLoop, DriverError> {
         let prepare = |error| DriverError::Io {
-            doing: "preparing to accept connections",
+            operation: "preparing to accept connections",
             error,
         };
         let now = clock::now();
-        Ok(Serving {
+        Ok(DeviceLoop {
             engine,
             file,
             host,
@@ -122,22 +122,22 @@ impl Serving {
             channels: BTreeMap::new(),
             unsent: 0,
             mail,
-            batch: Batch::default(),
+            batch: WakeBatch::default(),
             event: Rc::new(control.event().map_err(prepare)?),
             control,
             limits,
-            meters: Meters::new(device.uuid),
+            metrics: DeviceMetrics::new(device.uuid),
             busy_poll: BusyPoll::up_to(limits.busy_poll),
             run_queue: RunQueue::default(),
-            reaching: BTreeMap::new(),
-            reach_threads: 0,
+            dialing: BTreeMap::new(),
+            dial_threads: 0,
             logged_refusals: LogQuota::default(),
-            logged_answers: LogQuota::default(),
+            logged_responses: LogQuota::default(),
             next_sweep: now,
             opened: now,
-            trial: Trial::default(),
-            end_by: None,
-            has_told_stopping: false,
+            disk_test: DiskTest::default(),
+            stop_deadline: None,
+            has_sent_stopping: false,
             now,
         })
     }
@@ -145,32 +145,32 @@ impl Serving {
     /// Runs the event loop until the thread is asked to stop, or until the device has failed and is ready to be
     /// reopened.
     pub(super) fn run(mut self) -> Result<(), DriverError> {
-        let pulse = cairn_wire::pulse::Pulse::of_device();
+        let pulse = cairn_wire::liveness::ThreadLiveness::register_device();
         self.engine.wait_for(&self.event);
         loop {
             pulse.beat();
             self.now = clock::now();
             self.network.now = self.now;
             while let Some(completion) = self.engine.completion() {
-                self.completed(completion);
+                self.handle_completion(completion);
             }
-            self.hear_network();
-            self.hear_control();
-            self.hear_mail();
-            self.keep_time();
-            self.network.shake_hands();
-            self.hear_network();
-            self.take_room();
-            self.act();
+            self.poll_network();
+            self.poll_control();
+            self.poll_mailbox();
+            self.run_timers();
+            self.network.poll_handshakes();
+            self.poll_network();
+            self.preallocate();
+            self.execute_actions();
             // Loop here, because no other event would resume the work that is waiting for file space.
-            while self.take_room() {
-                self.act();
+            while self.preallocate() {
+                self.execute_actions();
             }
             // Sending responses may have freed memory that received frames are waiting for.
-            self.hear_network();
-            self.act();
+            self.poll_network();
+            self.execute_actions();
             self.serve_dirty();
-            if self.is_over() {
+            if self.poll_shutdown() {
                 break;
             }
             let began = clock::now();
@@ -179,7 +179,7 @@ impl Serving {
                 .wait(&mut self.busy_poll, began, most, self.host.requests())
                 .map_err(engine_error)?;
         }
-        self.settle();
+        self.drain_disk();
         tracing::info!(device = %self.device, "stopped");
         self.host
             .store()
@@ -189,7 +189,7 @@ impl Serving {
 
     /// Waits briefly for the remaining background disk operations (a checkpoint, zeroing ahead) to complete.
     /// Correctness does not depend on them.
-    fn settle(&mut self) {
+    fn drain_disk(&mut self) {
         self.control.stop();
         let end = self.now + LINGER;
         while self.engine.in_flight() > 0 && clock::now() < end {
@@ -200,53 +200,53 @@ impl Serving {
         }
     }
 
-    fn completed(&mut self, completion: Completion) {
+    fn handle_completion(&mut self, completion: Completion) {
         match completion {
-            Completion::Disk(done) if done.token == TRIAL => self.tried(done),
+            Completion::Disk(done) if done.token == TRIAL => self.handle_disk_test(done),
             Completion::Disk(done) => self.host.handle(self.now, HostEvent::Disk(done)),
-            Completion::Received(conn, target, result) => self.network.received(conn, target, result),
-            Completion::Sent(conn, result) => self.network.sent(conn, result),
+            Completion::Received(conn, target, result) => self.network.handle_received(conn, target, result),
+            Completion::Sent(conn, result) => self.network.handle_sent(conn, result),
             Completion::Woken => self.engine.wait_for(&self.event),
         }
     }
 
     /// Passes all pending frames and events of the directly served connections to the `DeviceHost`.
-    fn hear_network(&mut self) {
-        while let Some(heard) = self.network.poll() {
-            match heard {
-                Heard::Frame {
+    fn poll_network(&mut self) {
+        while let Some(network_event) = self.network.poll() {
+            match network_event {
+                NetworkEvent::Frame {
                     conn,
                     channel: ChannelId::FIRST,
                     envelope,
                     ..
-                } => self.frame(conn, envelope),
-                Heard::Frame { conn, .. } => {
+                } => self.handle_frame(conn, envelope),
+                NetworkEvent::Frame { conn, .. } => {
                     let error = DecodeError::Invalid("channel: this connection is not shared");
-                    self.bad_frame(conn, FrameError::Header(error));
+                    self.handle_bad_frame(conn, FrameError::Header(error));
                 }
-                Heard::Event(HostEvent::BadFrame { conn, error }) => self.bad_frame(conn, error),
-                Heard::Event(HostEvent::PeerFrame { peer, envelope }) => self.peer_frame(peer, envelope),
-                Heard::Event(event) => self.host.handle(self.now, event),
-                Heard::Eased(conn) => self.host.set_congested(conn, false),
-                Heard::Room(conn) => self.take_frames(conn),
+                NetworkEvent::Event(HostEvent::BadFrame { conn, error }) => self.handle_bad_frame(conn, error),
+                NetworkEvent::Event(HostEvent::PeerFrame { peer, envelope }) => self.handle_peer_frame(peer, envelope),
+                NetworkEvent::Event(event) => self.host.handle(self.now, event),
+                NetworkEvent::Uncongested(conn) => self.host.set_congested(conn, false),
+                NetworkEvent::MemoryAvailable(conn) => self.dispatch_frames(conn),
             }
         }
     }
 
-    pub(super) fn frame(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let is_hello = matches!(envelope.message, Message::Hello(_));
-        self.meters.received(&envelope);
+        self.metrics.received(&envelope);
         self.host.handle(self.now, HostEvent::Frame { conn, envelope });
         if is_hello {
             // Act at once: which frames may follow depends on whether the hello is accepted.
-            self.act();
+            self.execute_actions();
         }
     }
 
-    fn bad_frame(&mut self, conn: ConnId, error: FrameError) {
+    fn handle_bad_frame(&mut self, conn: ConnId, error: FrameError) {
         self.host.handle(self.now, HostEvent::BadFrame { conn, error });
         // Close the connection before parsing continues: nothing after a bad frame can be trusted.
-        self.act();
+        self.execute_actions();
     }
 
     /// Returns a description of the peer of a connection or channel, for logs.
@@ -258,51 +258,53 @@ impl Serving {
 
     fn serve_dirty(&mut self) {
         self.batch.flush();
-        self.network.serve_dirty(&mut self.engine, self.end_by.is_some());
+        self.network.serve_dirty(&mut self.engine, self.stop_deadline.is_some());
     }
 
-    fn hear_control(&mut self) {
+    fn poll_control(&mut self) {
         while let Some(message) = self.control.pop() {
             match message {
-                Control::Incarnation(card) => self.host.handle(self.now, HostEvent::Incarnation(card)),
-                Control::Found(incarnation, reply) => drop(reply.send(self.host.found(incarnation))),
+                ControlMessage::Incarnation(card) => self.host.handle(self.now, HostEvent::Incarnation(card)),
+                ControlMessage::StoredVolumes(incarnation, reply) => {
+                    drop(reply.send(self.host.stored_volumes(incarnation)))
+                }
                 // Ignore the drop: a client has meanwhile reported a metadata recovery, which may need these replicas
                 // (rule 60).
-                Control::Drop(incarnation, _) if incarnation != self.host.incarnation() => {}
-                Control::Drop(_, replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
-                Control::Reached(peer, result) => self.reached(peer, result),
-                Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
-                Control::Memory(share) => self.host.set_memory(self.now, share),
-                Control::Level(level) => self.host.raise_level(self.now, level),
-                Control::Server(words) => self.host.note_server(words),
-                Control::Policy(policy) => self.host.set_policy(policy),
-                Control::KeepRevoked(list) => {
-                    self.host.handle(self.now, HostEvent::KeepRevoked(list));
+                ControlMessage::Drop(incarnation, _) if incarnation != self.host.incarnation() => {}
+                ControlMessage::Drop(_, replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
+                ControlMessage::PeerDialed(peer, result) => self.handle_dialed(peer, result),
+                ControlMessage::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
+                ControlMessage::Memory(share) => self.host.set_memory(self.now, share),
+                ControlMessage::Level(level) => self.host.raise_level(self.now, level),
+                ControlMessage::Server(description) => self.host.note_server(description),
+                ControlMessage::Policy(policy) => self.host.set_policy(policy),
+                ControlMessage::StoreRevoked(list) => {
+                    self.host.handle(self.now, HostEvent::StoreRevoked(list));
                     let pages = self.host.revoked_pages();
                     let keys: usize = pages.iter().map(|page| cairn_proto::revoked::key_count(page)).sum();
-                    self.meters.revoked_keys.set(keys as f64);
+                    self.metrics.revoked_keys.set(keys as f64);
                 }
-                Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
+                ControlMessage::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Send errors are ignored, because the requester may have stopped waiting.
-                Control::Status(reply) => drop(reply.send(self.status())),
-                Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
-                Control::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
-                Control::Marks(questions, reply) => drop(reply.send(self.host.marks(self.now, &questions))),
-                Control::Load(reply) => {
+                ControlMessage::Status(reply) => drop(reply.send(self.status())),
+                ControlMessage::Inventory(reply) => drop(reply.send(self.host.inventory())),
+                ControlMessage::Revoked(reply) => drop(reply.send(self.host.revoked_pages())),
+                ControlMessage::Marks(queries, reply) => drop(reply.send(self.host.marks(self.now, &queries))),
+                ControlMessage::Load(reply) => {
                     let mut sample = self.host.take_load(self.now);
                     sample.cpu = Some(self.run_queue.take(Duration::from_millis(sample.span_ms.into())));
                     drop(reply.send(sample));
                 }
-                Control::Usage(reply) => drop(reply.send(self.host.usage())),
+                ControlMessage::Usage(reply) => drop(reply.send(self.host.usage())),
                 #[cfg(test)]
-                Control::Panic => panic!("a test wants it"),
+                ControlMessage::Panic => panic!("a test wants it"),
                 #[cfg(test)]
-                Control::Hang(until) => until.iter().for_each(drop),
+                ControlMessage::Hang(until) => until.iter().for_each(drop),
             }
         }
-        if self.control.is_stopping() && self.end_by.is_none() {
+        if self.control.is_stopping() && self.stop_deadline.is_none() {
             tracing::info!(device = %self.device, connections = self.network.connections.len(), "stopping");
-            self.end_by = Some(self.now + DRAIN_TIMEOUT);
+            self.stop_deadline = Some(self.now + DRAIN_TIMEOUT);
         }
     }
 
@@ -311,15 +313,15 @@ impl Serving {
     fn status(&self) -> HostStatus {
         let mut status = self.host.status();
         let timeout = self.limits.disk_timeout;
-        let owes = self.engine.oldest_disk_operation();
-        if owes.is_some_and(|since| self.now.saturating_since(since) >= timeout) {
-            let words = || format!("the disk has not answered for more than {} s", timeout.as_secs());
-            status.failed.get_or_insert_with(words);
+        let oldest_operation = self.engine.oldest_disk_operation();
+        if oldest_operation.is_some_and(|since| self.now.saturating_since(since) >= timeout) {
+            let description = || format!("the disk has not answered for more than {} s", timeout.as_secs());
+            status.failed.get_or_insert_with(description);
         }
         status
     }
 
-    fn keep_time(&mut self) {
+    fn run_timers(&mut self) {
         if self.host.poll_timeout().is_some_and(|at| at <= self.now) {
             self.host.handle_timeout(self.now);
         }
@@ -327,28 +329,29 @@ impl Serving {
             return;
         }
         self.next_sweep = self.now + SWEEP_INTERVAL;
-        self.try_disk();
+        self.start_disk_test();
         self.network
             .auth
-            .tell_roots(|roots| self.host.handle(self.now, HostEvent::Roots(roots)));
+            .publish_roots(|roots| self.host.handle(self.now, HostEvent::Roots(roots)));
         self.network.sweep();
         self.sweep_channels();
         if let Some(revoked) = self.network.auth.newly_revoked() {
             self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
-        self.meters.status(&self.status(), &self.network.budget);
-        self.meters.store(&self.host.counters());
-        self.meters.system_calls(self.engine.system_calls(), self.network.sends);
+        self.metrics.status(&self.status(), &self.network.budget);
+        self.metrics.store(&self.host.counters());
+        self.metrics
+            .system_calls(self.engine.system_calls(), self.network.sends);
     }
 
     /// Executes all pending actions of the `DeviceHost`.
-    fn act(&mut self) {
+    fn execute_actions(&mut self) {
         while let Some(action) = self.host.poll_action() {
             match action {
                 HostAction::Disk(op) => self.engine.disk(self.now, &self.file, op),
                 HostAction::Send { conn, envelope } => self.send(conn, envelope),
                 HostAction::Close { conn, reason } => self.close(conn, &reason),
-                HostAction::Reach { peer, card } => self.reach(peer, card),
+                HostAction::Dial { peer, card } => self.dial(peer, card),
                 HostAction::SendPeer { peer, envelope } => self.send_peer(peer, &envelope),
                 HostAction::ClosePeer { peer } => self.close_peer(peer),
             }
@@ -357,22 +360,22 @@ impl Serving {
 
     fn may_log(&mut self, conn: ConnId) -> bool {
         let address = self.address(conn).to_string();
-        self.logged_answers.allows(self.now, &address, LOGGED_ANSWERS_MAX)
+        self.logged_responses.allows(self.now, &address, LOGGED_RESPONSES_MAX)
     }
 
     fn send(&mut self, conn: ConnId, envelope: Envelope) {
-        self.meters.sent(&envelope);
+        self.metrics.sent(&envelope);
         match &envelope.message {
-            Message::Durable(done) => self.busy_poll.wrote(self.now, done.device_time()),
+            Message::Durable(done) => self.busy_poll.record_write(self.now, done.device_time()),
             Message::Hello(_) => {
-                self.network.trust(conn, Trust::Greeted);
+                self.network.trust(conn, TrustLevel::HelloAccepted);
                 let peer = self.host.peer(conn);
                 if self.may_log(conn) {
                     tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer");
                 }
             }
             Message::Sealed(sealed) => {
-                self.network.trust(conn, Trust::Holder);
+                self.network.trust(conn, TrustLevel::Holder);
                 let volume = sealed.holder.volume;
                 let generation = sealed.holder.generation;
                 if self.may_log(conn) {
@@ -410,7 +413,7 @@ impl Serving {
             CloseReason::Revoked(_) | CloseReason::RootReplaced => "revoked",
             CloseReason::Flood => "flood",
             CloseReason::TooMany(_) => "too-many",
-            CloseReason::Displaced => "displaced",
+            CloseReason::Evicted => "displaced",
         });
         self.network.close(conn);
         self.close_channel(conn);
@@ -418,8 +421,8 @@ impl Serving {
 
     /// Advances a requested shutdown, and returns whether the thread may exit. First the requests in flight complete
     /// and their responses are sent; then the connections are closed and a checkpoint is written.
-    fn is_over(&mut self) -> bool {
-        let Some(end_by) = self.end_by else {
+    fn poll_shutdown(&mut self) -> bool {
+        let Some(end_by) = self.stop_deadline else {
             return false;
         };
         if end_by <= self.now {
@@ -428,9 +431,9 @@ impl Serving {
         }
         let is_idle = self.host.status().requests == 0;
         // A failed device also stops through this path, but sends no shutdown notice, because it will be reopened.
-        if is_idle && self.host.store().failed().is_none() && !std::mem::replace(&mut self.has_told_stopping, true) {
-            self.host.tell_stopping();
-            self.act();
+        if is_idle && self.host.store().failed().is_none() && !std::mem::replace(&mut self.has_sent_stopping, true) {
+            self.host.notify_stopping();
+            self.execute_actions();
             self.serve_dirty();
         }
         let busy = !is_idle || self.network.connections.values().any(|c| c.outgoing.bytes() > 0);
@@ -438,22 +441,22 @@ impl Serving {
             return false;
         }
         for conn in self.network.open() {
-            self.network.broken(conn);
+            self.network.abort(conn);
         }
         while let Some(&conn) = self.channels.keys().next() {
-            self.break_channel(conn);
+            self.abort_channel(conn);
         }
-        self.hear_network();
+        self.poll_network();
         let is_kept = self.host.prepare_to_close(self.now);
-        self.act();
+        self.execute_actions();
         self.serve_dirty();
         is_kept && self.network.connections.is_empty()
     }
 
     fn time_to_wait(&self, now: Time) -> Duration {
         let has_peers = !self.network.connections.is_empty() || !self.channels.is_empty();
-        let sweep = (has_peers || self.end_by.is_some()).then_some(self.next_sweep);
-        let wake = [self.host.poll_timeout(), sweep, self.end_by]
+        let sweep = (has_peers || self.stop_deadline.is_some()).then_some(self.next_sweep);
+        let wake = [self.host.poll_timeout(), sweep, self.stop_deadline]
             .into_iter()
             .flatten()
             .min();

@@ -4,22 +4,22 @@ use std::io;
 use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceUuid};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::level::Level;
 use cairn_proto::marks::Mark;
+use cairn_proto::volume_report::VolumeReport;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
-use super::control::{Control, ControlQueue};
+use super::control::{ControlMessage, ControlQueue};
 use super::device::DeviceFile;
 use super::engine::{Engine, EngineError, IoEngine};
 use super::limits::DriverLimits;
-use super::mailbox::{Mailbox, Receiver, ToDevice};
+use super::mailbox::{DeviceMessage, Mailbox, Receiver};
 use super::open;
 use super::port::Port;
-use super::serve::Serving;
+use super::serve::DeviceLoop;
 use crate::host::limits::HostLimits;
 use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
 use crate::store::{FormatParams, Identity, MemoryShare, OpenError, OpenExpectation, StoreLimits};
@@ -44,7 +44,7 @@ pub struct ThreadConfig {
 
 /// Information reported by a device thread once its device is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Opened {
+pub struct OpenedDevice {
     /// Identity of the device, as recorded when it was formatted.
     pub identity: Identity,
     /// The store's commit sequence number after recovery.
@@ -63,10 +63,10 @@ pub enum DriverError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     /// A system call failed.
-    #[error("{doing} failed: {error}")]
+    #[error("{operation} failed: {error}")]
     Io {
         /// Description of the operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         #[source]
         error: io::Error,
     },
@@ -96,7 +96,7 @@ impl DeviceThread {
     ///
     /// # Errors
     /// The thread or its eventfd cannot be created.
-    pub fn start(config: ThreadConfig, port: &Port) -> io::Result<(DeviceThread, oneshot::Receiver<Opened>)> {
+    pub fn start(config: ThreadConfig, port: &Port) -> io::Result<(DeviceThread, oneshot::Receiver<OpenedDevice>)> {
         let control = ControlQueue::new(config.driver.control_messages)?;
         let (opened, when_opened) = oneshot::channel();
         let (ended, when_ended) = oneshot::channel();
@@ -117,110 +117,112 @@ impl DeviceThread {
 
     /// Requests the device's status. Returns `None` if the device thread is stuck.
     pub fn status(&self) -> Option<oneshot::Receiver<HostStatus>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Status(reply)).then_some(answer)
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Status(reply)).then_some(response)
     }
 
     /// Returns the replicas that the device holds, or `None` if its thread has exited or is stuck.
     pub async fn inventory(&self) -> Option<Vec<HeldReplica>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Inventory(reply)).then_some(())?;
-        answer.await.ok()
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Inventory(reply)).then_some(())?;
+        response.await.ok()
     }
 
     /// Requests the device's load since the previous call. Returns `None` if its thread has exited or is stuck.
     pub fn load(&self) -> Option<oneshot::Receiver<cairn_api::internal::DeviceSample>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Load(reply)).then_some(answer)
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Load(reply)).then_some(response)
     }
 
     /// Returns how much data the device's replicas hold, or `None` if its thread has exited or is stuck.
     pub async fn usage(&self) -> Option<Usage> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Usage(reply)).then_some(())?;
-        answer.await.ok()
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Usage(reply)).then_some(())?;
+        response.await.ok()
     }
 
     /// Calls [`DeviceHost::marks`] on the device thread. Returns `None` if the thread has exited or is stuck.
-    pub async fn marks(&self, questions: Vec<Mark>) -> Option<Vec<Mark>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Marks(questions, reply)).then_some(())?;
-        answer.await.ok()
+    pub async fn marks(&self, queries: Vec<Mark>) -> Option<Vec<Mark>> {
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Marks(queries, reply)).then_some(())?;
+        response.await.ok()
     }
 
     /// Asks the device to adopt and persist the cluster incarnation on `card`. Returns `false` if the thread is stuck.
-    pub fn follow(&self, card: IncarnationCard) -> bool {
-        self.control.push(Control::Incarnation(card))
+    pub fn adopt_incarnation(&self, card: IncarnationCard) -> bool {
+        self.control.push(ControlMessage::Incarnation(card))
     }
 
     /// Asks the device to store the signed pages of revoked keys in `list`. Returns `false` if the thread is stuck.
-    pub fn keep_revoked(&self, list: cairn_proto::revoked::RevokedPages) -> bool {
-        self.control.push(Control::KeepRevoked(list))
+    pub fn store_revoked(&self, list: cairn_proto::revoked::RevokedPages) -> bool {
+        self.control.push(ControlMessage::StoreRevoked(list))
     }
 
     /// Returns the signed pages of revoked keys that the device stores (see [`DeviceHost::revoked_pages`]), or `None`
     /// if its thread has exited or is stuck.
     pub async fn revoked_pages(&self) -> Option<Vec<bytes::Bytes>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Revoked(reply)).then_some(())?;
-        answer.await.ok()
+        let (reply, response) = oneshot::channel();
+        self.control.push(ControlMessage::Revoked(reply)).then_some(())?;
+        response.await.ok()
     }
 
-    /// Returns the device's volumes for a metadata recovery (see [`DeviceHost::found`]). Also returns `None` if the
+    /// Returns the device's volumes for a metadata recovery (see [`DeviceHost::stored_volumes`]). Also returns `None` if the
     /// thread has exited or is stuck.
-    pub async fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
-        let (reply, answer) = oneshot::channel();
-        self.control.push(Control::Found(incarnation, reply)).then_some(())?;
-        answer.await.ok()?
+    pub async fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
+        let (reply, response) = oneshot::channel();
+        self.control
+            .push(ControlMessage::StoredVolumes(incarnation, reply))
+            .then_some(())?;
+        response.await.ok()?
     }
 
     /// Asks the device to drop `replicas`, given as the device reported them, which the metadata of `incarnation` no
     /// longer needs. Returns `false` if the thread is stuck.
     pub fn drop_replicas(&self, incarnation: ClusterIncarnation, replicas: Vec<HeldReplica>) -> bool {
-        self.control.push(Control::Drop(incarnation, replicas))
+        self.control.push(ControlMessage::Drop(incarnation, replicas))
     }
 
     /// Starts a scrub of all data on the device, unless one is in progress. Returns `false` if the thread is stuck.
     pub fn scrub(&self) -> bool {
-        self.control.push(Control::Scrub)
+        self.control.push(ControlMessage::Scrub)
     }
 
     /// Changes the rates of scrub and compaction, and the time between two scrubs.
     pub fn set_background(&self, config: BackgroundConfig) {
-        self.control.push_always(Control::Background(config));
+        self.control.push_always(ControlMessage::Background(config));
     }
 
     /// Notifies the device of the cluster's feature level. Returns `false` if the thread is stuck.
     pub fn raise_level(&self, level: Level) -> bool {
-        self.control.push(Control::Level(level))
+        self.control.push(ControlMessage::Level(level))
     }
 
     /// Passes the device a description of the node that serves it. Returns `false` if the thread is stuck.
-    pub fn note_server(&self, words: String) -> bool {
-        self.control.push(Control::Server(words))
+    pub fn note_server(&self, description: String) -> bool {
+        self.control.push(ControlMessage::Server(description))
     }
 
     /// Updates the device's tenant policy. Returns `false` if the thread is stuck.
     pub fn set_policy(&self, policy: crate::host::Policy) -> bool {
-        self.control.push(Control::Policy(policy))
+        self.control.push(ControlMessage::Policy(policy))
     }
 
     /// Changes the memory limit of the device's store. Returns `false` if the thread is stuck.
     pub fn set_memory(&self, share: MemoryShare) -> bool {
-        self.control.push(Control::Memory(share))
+        self.control.push(ControlMessage::Memory(share))
     }
 
     /// Makes the thread panic, to simulate a bug.
     #[cfg(test)]
     pub(crate) fn panic(&self) {
-        assert!(self.control.push(Control::Panic));
+        assert!(self.control.push(ControlMessage::Panic));
     }
 
     /// Blocks the thread until the result is dropped, to simulate a hung system call.
     #[cfg(test)]
     pub(crate) fn hang(&self) -> std::sync::mpsc::SyncSender<()> {
         let (hold, until) = std::sync::mpsc::sync_channel(0);
-        assert!(self.control.push(Control::Hang(until)) && hold.send(()).is_ok());
+        assert!(self.control.push(ControlMessage::Hang(until)) && hold.send(()).is_ok());
         hold
     }
 
@@ -230,7 +232,7 @@ impl DeviceThread {
     }
 
     /// Returns the thread's result if it has exited, without waiting. The result is returned only once.
-    pub fn try_ended(&mut self) -> Option<Result<(), DriverError>> {
+    pub fn try_join(&mut self) -> Option<Result<(), DriverError>> {
         let outcome = match self.ended.as_mut()?.try_recv() {
             Ok(outcome) => outcome,
             Err(oneshot::error::TryRecvError::Empty) => return None,
@@ -242,7 +244,7 @@ impl DeviceThread {
 
     /// Waits until the thread has exited. The result is returned only once; later calls return `Ok`. Safe to call again
     /// after a cancelled wait.
-    pub async fn ended(&mut self) -> Result<(), DriverError> {
+    pub async fn join(&mut self) -> Result<(), DriverError> {
         let Some(ended) = &mut self.ended else {
             return Ok(());
         };
@@ -261,8 +263,8 @@ impl Drop for DeviceThread {
 fn run(
     config: ThreadConfig,
     control: &Arc<ControlQueue>,
-    mail: Receiver<ToDevice>,
-    opened: oneshot::Sender<Opened>,
+    mail: Receiver<DeviceMessage>,
+    opened: oneshot::Sender<OpenedDevice>,
 ) -> Result<(), DriverError> {
     let mut engine = Engine::new(config.driver.io_engine)?;
     let geometry = config.device.geometry();
@@ -293,7 +295,7 @@ fn run(
     host_config.limits.medium = super::medium::medium_of(&file);
     host_config.planted = planted;
     host_config.background = BackgroundConfig {
-        wall_clock: clock::since_1970(),
+        wall_clock: clock::unix_time(),
         ..config.background
     };
     let host = DeviceHost::new(started, host_config, store);
@@ -305,12 +307,12 @@ fn run(
             identity.cluster,
         ));
     }
-    let _ = opened.send(Opened {
+    let _ = opened.send(OpenedDevice {
         identity,
         recovered,
         io_engine,
     });
-    Serving::new(
+    DeviceLoop::new(
         engine,
         file,
         host,

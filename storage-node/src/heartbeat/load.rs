@@ -38,20 +38,22 @@ impl LoadReporter {
             return;
         }
         self.last = Instant::now();
-        let answers = devices.iter().filter_map(|device| match &device.phase {
-            Phase::Running(thread) if device.silent_since.is_none() => thread.load(),
+        let responses = devices.iter().filter_map(|device| match &device.phase {
+            Phase::Running(thread) if device.unresponsive_since.is_none() => thread.load(),
             _ => None,
         });
-        self.running
-            .spawn(report(meta.clone().with_deadline(LOAD_INTERVAL_MIN), answers.collect()));
+        self.running.spawn(report(
+            meta.clone().with_deadline(LOAD_INTERVAL_MIN),
+            responses.collect(),
+        ));
     }
 }
 
-async fn report(meta: MetaClient, answers: Vec<oneshot::Receiver<DeviceSample>>) -> Option<Duration> {
+async fn report(meta: MetaClient, responses: Vec<oneshot::Receiver<DeviceSample>>) -> Option<Duration> {
     let end = Instant::now() + INTERVAL;
     let mut devices = Vec::new();
-    for answer in answers {
-        if let Ok(Ok(sample)) = timeout_at(end, answer).await
+    for response in responses {
+        if let Ok(Ok(sample)) = timeout_at(end, response).await
             && [sample.read, sample.write].iter().flatten().any(|io| io.operations > 0)
         {
             devices.push(sample);
@@ -60,7 +62,7 @@ async fn report(meta: MetaClient, answers: Vec<oneshot::Receiver<DeviceSample>>)
     if devices.is_empty() {
         return None;
     }
-    let answer = meta.report_device_load(ReportDeviceLoadRequest { devices }).await;
-    let answer = answer.inspect_err(|error| tracing::debug!(%error, "can't report the load of devices"));
-    Some(answer.ok()?.interval())
+    let response = meta.report_device_load(ReportDeviceLoadRequest { devices }).await;
+    let response = response.inspect_err(|error| tracing::debug!(%error, "can't report the load of devices"));
+    Some(response.ok()?.interval())
 }

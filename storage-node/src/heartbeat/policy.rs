@@ -24,13 +24,16 @@ impl Reporter {
                 node_id,
                 run_id: self.run.to_vec(),
             };
-            let answer = self.meta.get_policy(request).await?;
-            let public = answer.public.iter().map(|it| (VolumeId(it.volume_id), Layer(it.layer)));
+            let response = self.meta.get_policy(request).await?;
+            let public = response
+                .public
+                .iter()
+                .map(|it| (VolumeId(it.volume_id), Layer(it.layer)));
             let policy = Policy {
-                full: Arc::new(answer.full_volume_ids.into_iter().map(VolumeId).collect()),
+                full: Arc::new(response.full_volume_ids.into_iter().map(VolumeId).collect()),
                 public: Arc::new(public.collect()),
             };
-            self.policy = (answer.digest, policy);
+            self.policy = (response.digest, policy);
         }
         // Send it every time, because a thread may have been stuck or restarted.
         for device in devices {

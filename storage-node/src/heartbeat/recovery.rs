@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use cairn_api::{ClientError, Code, internal};
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterIncarnation, Revision};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::limits::FOUND_PAGE_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::revoked::{PAGE_KEYS_MAX, PAGES_PER_CALL_MAX, RevokedPages};
+use cairn_proto::volume_report::VolumeReport;
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -25,9 +25,9 @@ const FOUND_PAGE_BYTES_MAX: usize = 240 << 10;
 
 impl Reporter {
     /// Propagates the highest known cluster incarnation to the metadata client and to all devices.
-    pub(super) fn spread_incarnation(&self, devices: &[Device]) {
+    pub(super) fn propagate_incarnation(&self, devices: &[Device]) {
         for card in devices.iter().filter_map(durable_card) {
-            self.meta.hear_of(card.clone());
+            self.meta.observe_incarnation(card.clone());
         }
         let Some(card) = self.meta.incarnation() else { return };
         let roots = self.meta.identity().roots();
@@ -38,20 +38,20 @@ impl Reporter {
         {
             if let Phase::Running(thread) = &device.phase {
                 // If the thread is stuck, the next heartbeat retries.
-                thread.follow(card.clone());
+                thread.adopt_incarnation(card.clone());
             }
         }
     }
 
     /// Fetches the signed list of revoked keys and passes it to the devices. During a metadata recovery, a device must
     /// first report the list that it already has.
-    pub(super) async fn spread_revoked(
+    pub(super) async fn propagate_revoked(
         &mut self,
-        answer: &internal::HeartbeatResponse,
+        response: &internal::HeartbeatResponse,
         devices: &[Device],
         incarnation: ClusterIncarnation,
     ) -> Result<(), ClientError> {
-        let wanted = answer.revoked.unwrap_or_default();
+        let wanted = response.revoked.unwrap_or_default();
         let (known, pages) = &mut self.revoked;
         if known.edition != wanted.edition {
             (*known, *pages) = (internal::RevokedList { keys: 0, ..wanted }, Vec::new());
@@ -72,12 +72,12 @@ impl Reporter {
             .iter()
             .filter(|_| known.revision > 0 && known.keys >= wanted.keys)
         {
-            let has_told = super::id_of(device).is_some_and(|id| !answer.send_found.contains(&id.into()));
+            let has_reported = super::id_of(device).is_some_and(|id| !response.send_found.contains(&id.into()));
             if let Phase::Running(thread) = &device.phase
-                && has_told
+                && has_reported
             {
                 // If the thread is stuck, the next heartbeat retries.
-                thread.keep_revoked(RevokedPages {
+                thread.store_revoked(RevokedPages {
                     incarnation,
                     revision: Revision(known.revision),
                     pages: pages.clone(),
@@ -89,13 +89,13 @@ impl Reporter {
 
     /// Adopts the incarnation card from a metadata response, and returns its incarnation. Fails if a recovery has
     /// replaced the responding servers, in which case the response must be ignored.
-    pub(super) fn check_answer(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
+    pub(super) fn check_response(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
         let card = IncarnationCard::from_bytes(card);
         let theirs = card.as_ref().map(IncarnationCard::incarnation);
         if let Some(card) = card {
-            self.meta.hear_of(card);
+            self.meta.observe_incarnation(card);
         }
-        self.spread_incarnation(devices);
+        self.propagate_incarnation(devices);
         let highest = self.meta.incarnation().map(|card| card.incarnation());
         theirs.filter(|_| theirs == highest).ok_or_else(|| ClientError {
             code: Code::Superseded,
@@ -106,7 +106,7 @@ impl Reporter {
 
     /// Reports a device's volumes and revoked keys to recovering metadata servers. If the device is not ready, the
     /// servers ask again in the next heartbeat response.
-    pub(super) async fn report_found(
+    pub(super) async fn report_stored_volumes(
         &self,
         node_id: u64,
         device: &Device,
@@ -115,7 +115,7 @@ impl Reporter {
         let Phase::Running(thread) = &device.phase else {
             return Ok(());
         };
-        let Ok(Some(found)) = timeout(INTERVAL, thread.found(incarnation)).await else {
+        let Ok(Some(found)) = timeout(INTERVAL, thread.stored_volumes(incarnation)).await else {
             return Ok(());
         };
         let Ok(Some(revoked)) = timeout(INTERVAL, thread.revoked_pages()).await else {
@@ -152,7 +152,7 @@ impl Reporter {
         let was_wrong = std::mem::replace(&mut self.is_wrong_cluster, wrong.is_some());
         metrics::gauge!("cairn_node_wrong_cluster").set(u8::from(wrong.is_some()));
         let Some(error) = wrong else { return };
-        (self.interval, self.silent) = (WRONG_CLUSTER_PAUSE, true);
+        (self.interval, self.is_meta_unresponsive) = (WRONG_CLUSTER_PAUSE, true);
         if !was_wrong {
             tracing::error!(
                 node = self.name,
@@ -177,7 +177,7 @@ pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool 
 }
 
 /// Splits `found` into pages that fit in one metadata request each. An empty list yields one empty page.
-fn pages(found: &[FoundVolume]) -> Vec<Vec<internal::FoundVolume>> {
+fn pages(found: &[VolumeReport]) -> Vec<Vec<internal::FoundVolume>> {
     let mut pages = Vec::new();
     let mut page = Vec::new();
     let mut bytes = 0;
@@ -208,7 +208,7 @@ mod tests {
             ..GroupConfig::default()
         };
         for groups in [0, 32] {
-            let volume = |id| FoundVolume {
+            let volume = |id| VolumeReport {
                 volume: VolumeId(id),
                 sealed: Generation::NONE,
                 descriptor: None,

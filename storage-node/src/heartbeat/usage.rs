@@ -17,7 +17,7 @@ const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 const USAGE_PAGE: usize = 4096;
 
 /// The space usage last reported for a device.
-pub(super) struct Reported {
+pub(super) struct ReportedUsage {
     at: Instant,
     /// Commit sequence of the device that `usage` is at least as recent as.
     commit: CommitSeq,
@@ -40,9 +40,9 @@ impl Reporter {
         if wanted.contains(&id.into()) {
             self.usage.remove(&id);
         }
-        let is_current = |last: &Reported| last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL;
+        let is_current = |last: &ReportedUsage| last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL;
         // Skip an unresponsive device, which would delay the heartbeats of the whole node.
-        if device.silent_since.is_some() || self.usage.get(&id).is_some_and(is_current) {
+        if device.unresponsive_since.is_some() || self.usage.get(&id).is_some_and(is_current) {
             return Ok(());
         }
         let Ok(Some(usage)) = timeout(INTERVAL, thread.usage()).await else {
@@ -60,7 +60,7 @@ impl Reporter {
         }
         let at = Instant::now();
         let commit = status.commit;
-        self.usage.insert(id, Reported { at, commit, usage });
+        self.usage.insert(id, ReportedUsage { at, commit, usage });
         Ok(())
     }
 }

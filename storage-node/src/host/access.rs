@@ -26,7 +26,7 @@ pub(super) enum Access {
 
 /// The revoked keys, and caches of capabilities and device cards whose signatures were verified.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(super) struct TrustCache {
     pub(super) revoked: Arc<RevokedKeys>,
     /// Recently verified capabilities. They are cached, like `cards`, because every fetch presents both again and
     /// verifying a signature is slow.
@@ -37,7 +37,7 @@ pub(super) struct Keys {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Verifies the capability `shown`, and returns the access level that it gives the connection `conn`. Fails if that
     /// is less than `needed`.
-    pub(super) fn judge(&mut self, conn: ConnId, shown: &Capability, needed: Access) -> Result<Access, Failed> {
+    pub(super) fn verify_access(&mut self, conn: ConnId, shown: &Capability, needed: Access) -> Result<Access, Failed> {
         let config = &self.config;
         let remote = self.connections[&conn].remote;
         let other = remote.filter(|remote| remote.key != shown.key && !config.planted.is(Planted::FingerprintIgnored));
@@ -56,7 +56,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Checks that the capability `shown` allows the connection `conn` to read the snapshot `layer`.
-    pub(super) fn judge_reader(&mut self, conn: ConnId, shown: &Capability, layer: Layer) -> Result<(), Failed> {
+    pub(super) fn verify_read_access(&mut self, conn: ConnId, shown: &Capability, layer: Layer) -> Result<(), Failed> {
         let connection = &self.connections[&conn];
         if shown.rights != Rights::Snapshot(layer) || connection.remote.is_some_and(|remote| remote.key != shown.key) {
             return Err(unauthorized(
@@ -117,14 +117,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Replaces the trusted root keys. If a root was removed, all connections are closed, because any of them may rely
     /// on one of its signatures.
-    pub(super) fn take_roots(&mut self, roots: Roots) {
+    pub(super) fn set_roots(&mut self, roots: Roots) {
         let before = std::mem::replace(&mut self.config.roots, roots);
         if before.0.iter().all(|root| self.config.roots.0.contains(root)) {
             return;
         }
-        self.keys = Keys {
+        self.keys = TrustCache {
             revoked: self.keys.revoked.clone(),
-            ..Keys::default()
+            ..TrustCache::default()
         };
         for conn in self.connections.keys().copied().collect::<Vec<_>>() {
             self.close(conn, CloseReason::RootReplaced);
@@ -154,6 +154,6 @@ fn verify_once<T: Clone + PartialEq>(verified: &mut VecDeque<T>, shown: &T, veri
     is_valid
 }
 
-pub(super) fn unauthorized(words: impl Into<String>) -> Failed {
-    Failed::new(FailureKind::Unauthorized, words)
+pub(super) fn unauthorized(message: impl Into<String>) -> Failed {
+    Failed::new(FailureKind::Unauthorized, message)
 }

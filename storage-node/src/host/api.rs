@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::card::DeviceCard;
-use cairn_proto::disk::{DiskDone, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskOp};
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{ClusterId, CommitSeq, DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
@@ -34,7 +34,7 @@ pub struct PeerId(pub u64);
 
 /// A peer that has authenticated in a TLS handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Remote {
+pub struct RemotePeer {
     /// Source IP address of the peer.
     pub address: IpAddr,
     /// Fingerprint of the peer's public key.
@@ -81,12 +81,12 @@ pub enum HostEvent {
         /// Id of the new connection.
         conn: ConnId,
         /// The authenticated peer. `None` on the Unix socket, where the peer runs as the node's user or as root.
-        remote: Option<Remote>,
+        remote: Option<RemotePeer>,
     },
     /// The list of revoked keys has changed. Holds the complete new list.
     Revoked(Arc<RevokedKeys>),
     /// Signed pages of the list of revoked keys, for the device to store.
-    KeepRevoked(cairn_proto::revoked::RevokedPages),
+    StoreRevoked(cairn_proto::revoked::RevokedPages),
     /// Replaces the set of trusted root keys.
     Roots(Roots),
     /// A frame was received. The frames of one connection are delivered in the order in which they were sent. Ignored
@@ -97,15 +97,15 @@ pub enum HostEvent {
     BadFrame { conn: ConnId, error: FrameError },
     /// The connection was closed. After [`HostAction::Close`] this event is unnecessary and is ignored.
     Disconnected { conn: ConnId },
-    /// The connection to another device that was requested by [`HostAction::Reach`] is established.
+    /// The connection to another device that was requested by [`HostAction::Dial`] is established.
     PeerConnected { peer: PeerId },
     /// A frame was received from another device.
     PeerFrame { peer: PeerId, envelope: Envelope },
     /// A connection to another device was closed, or could not be established. After [`HostAction::ClosePeer`] this
     /// event is unnecessary and is ignored.
-    PeerEnded { peer: PeerId },
+    PeerDisconnected { peer: PeerId },
     /// A disk operation has completed.
-    Disk(DiskDone),
+    Disk(DiskCompletion),
     /// The metadata service no longer needs the listed replicas, so their space is freed. A replica is skipped if it
     /// does not exist, or if a later configuration has included it in the meantime.
     Drop {
@@ -154,8 +154,8 @@ pub enum HostAction {
         reason: CloseReason,
     },
     /// Connects to another device. The driver reports the result with [`HostEvent::PeerConnected`] or
-    /// [`HostEvent::PeerEnded`].
-    Reach {
+    /// [`HostEvent::PeerDisconnected`].
+    Dial {
         /// Id assigned to the new connection.
         peer: PeerId,
         /// Address and keys of the target device. The card's signature has already been verified.
@@ -188,7 +188,7 @@ pub enum CloseReason {
     /// A connection limit was reached. Holds the number of open connections counted against it.
     TooMany(usize),
     /// The connection was evicted for a new one, being the longest idle of those that had presented no capability.
-    Displaced,
+    Evicted,
     /// The peer's key, or the key of a capability that it presented, is revoked.
     Revoked(Fingerprint),
     /// A root key that was trusted when the connection was opened is no longer trusted.
@@ -199,7 +199,7 @@ impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CloseReason::BadFrame(error) => write!(f, "bad frame: {error}"),
-            CloseReason::Refused(words) => write!(f, "refused: {words}"),
+            CloseReason::Refused(message) => write!(f, "refused: {message}"),
             CloseReason::NoHello(time) => write!(f, "it said no hello within {} ms", time.as_millis()),
             CloseReason::Idle(time) => write!(f, "nothing came from it for {} ms", time.as_millis()),
             CloseReason::Unexpected(what) => write!(f, "it sent {what}, which a client never sends here"),
@@ -207,7 +207,7 @@ impl fmt::Display for CloseReason {
             CloseReason::RootReplaced => f.write_str("the root was replaced"),
             CloseReason::Flood => f.write_str("it has far more in flight than its hello was answered with"),
             CloseReason::TooMany(count) => write!(f, "{count} connections are open already"),
-            CloseReason::Displaced => {
+            CloseReason::Evicted => {
                 f.write_str("it had no volume attached and was idle, and another one needed its place")
             }
         }
@@ -231,7 +231,7 @@ pub struct HostStatus {
     pub incarnation: Option<IncarnationCard>,
     /// The volume with the highest id that has a replica on the device, with just one of its signed group
     /// configurations.
-    pub last_volume: Option<cairn_proto::found::FoundVolume>,
+    pub last_volume: Option<cairn_proto::volume_report::VolumeReport>,
     /// Number of connections whose hello has been accepted.
     pub peers: usize,
     /// Number of connections without an accepted hello.

@@ -66,7 +66,7 @@ pub struct ScrubStatus {
     /// Number of blocks currently known to be damaged, found by the scrub or by reads. Repaired blocks are not counted.
     pub damaged_blocks: u64,
     /// Number of damaged blocks rewritten since startup, from another replica or by a guest.
-    pub mended_blocks: u64,
+    pub repaired_blocks: u64,
     /// Number of unrepaired damaged parts of the device's own metadata that the scrub pass has found.
     pub damaged_metadata: u64,
     /// Number of blocks moved by compaction since startup.
@@ -87,7 +87,7 @@ impl ScrubStatus {
 
 /// A kind of background store request, which no client is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Chore {
+pub(super) enum BackgroundTask {
     Scrub,
     SaveScrub,
     Compact,
@@ -95,17 +95,17 @@ pub(super) enum Chore {
     ClearRegions,
 }
 
-/// Returns the reserved pseudo volume id of the scheduler queue that `chore` uses.
-pub(super) fn queue_of(chore: Chore) -> VolumeId {
-    match chore {
-        Chore::Scrub | Chore::SaveScrub => VolumeId(u64::MAX),
-        Chore::Compact | Chore::CompactRead | Chore::ClearRegions => VolumeId(u64::MAX - 1),
+/// Returns the reserved pseudo volume id of the scheduler queue that `task` uses.
+pub(super) fn queue_of(task: BackgroundTask) -> VolumeId {
+    match task {
+        BackgroundTask::Scrub | BackgroundTask::SaveScrub => VolumeId(u64::MAX),
+        BackgroundTask::Compact | BackgroundTask::CompactRead | BackgroundTask::ClearRegions => VolumeId(u64::MAX - 1),
     }
 }
 
 /// Rate limiter for a background job that runs one step at a time.
 #[derive(Debug)]
-struct Pace {
+struct Pacer {
     /// Rate in bytes per second. Zero disables the job.
     rate: u64,
     /// Start time of the step in flight, or `None` if there is none.
@@ -114,9 +114,9 @@ struct Pace {
     next: Time,
 }
 
-impl Pace {
-    fn new(rate: u64, next: Time) -> Pace {
-        Pace {
+impl Pacer {
+    fn new(rate: u64, next: Time) -> Pacer {
+        Pacer {
             rate,
             since: None,
             next,
@@ -127,17 +127,17 @@ impl Pace {
         self.rate > 0 && self.since.is_none() && self.next <= now
     }
 
-    fn wake(&self) -> Option<Time> {
+    fn next_wake(&self) -> Option<Time> {
         (self.rate > 0 && self.since.is_none()).then_some(self.next)
     }
 
     /// Records that the current step has finished after processing `blocks` blocks, and schedules the next step
     /// according to the rate.
-    fn ended(&mut self, now: Time, blocks: u64) {
-        self.ended_at_rate(now, blocks, self.rate);
+    fn finish_step(&mut self, now: Time, blocks: u64) {
+        self.finish_step_at_rate(now, blocks, self.rate);
     }
 
-    fn ended_at_rate(&mut self, now: Time, blocks: u64, rate: u64) {
+    fn finish_step_at_rate(&mut self, now: Time, blocks: u64, rate: u64) {
         let since = self.since.take().expect("a step is under way");
         let bytes = blocks.max(STEP_BLOCKS_MIN) * BLOCK_BYTES as u64;
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
@@ -148,27 +148,27 @@ impl Pace {
 
 /// Schedules a device's background work: scrub, compaction and clearing of regions.
 #[derive(Debug)]
-pub(super) struct Background {
+pub(super) struct BackgroundScheduler {
     config: BackgroundConfig,
     started: Time,
-    scrub: Pace,
+    scrub: Pacer,
     state: ScrubState,
     /// Number of blocks that had been checked when the scrub state was last saved.
     saved_checked: u64,
     /// Whether the scrub state must be saved before the pass continues.
     save: bool,
     /// Whether an operator has requested a scrub pass that has not started yet.
-    wanted: bool,
+    scrub_requested: bool,
     /// Whether an operator is waiting for the current pass, which then runs at the maximum rate.
-    is_hurried: bool,
+    is_expedited: bool,
     /// Start time of the last scrub pass, or the time of startup if that is later.
     pass_began: Time,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
-    compaction: Pace,
+    compaction: Pacer,
     /// Rate limiter for clearing regions, which creates free runs for large writes. Clearing has priority over
     /// compaction and never runs at the same time.
-    clearing: Pace,
+    clearing: Pacer,
     /// Total number of blocks that the store has written. `Some` only while the store needs regions cleared.
     written: Option<u64>,
     /// Value that `written` must reach before the next clearing step may run while guests are busy.
@@ -192,23 +192,23 @@ pub(super) struct Background {
     guest_until: Time,
 }
 
-impl Background {
+impl BackgroundScheduler {
     /// Creates the scheduler, resuming the scrub from the `state` saved on the device.
-    pub(super) fn new(now: Time, config: BackgroundConfig, state: ScrubState) -> Background {
-        let mut background = Background {
+    pub(super) fn new(now: Time, config: BackgroundConfig, state: ScrubState) -> BackgroundScheduler {
+        let mut background = BackgroundScheduler {
             config,
             started: now,
-            scrub: Pace::new(config.scrub_rate, now),
+            scrub: Pacer::new(config.scrub_rate, now),
             state,
             saved_checked: state.checked,
             save: false,
-            wanted: false,
-            is_hurried: false,
+            scrub_requested: false,
+            is_expedited: false,
             pass_began: now,
             damage: Vec::new(),
             metadata: Vec::new(),
-            compaction: Pace::new(config.compaction_rate, now + COMPACT_PAUSE),
-            clearing: Pace::new(config.compaction_rate, now),
+            compaction: Pacer::new(config.compaction_rate, now + COMPACT_PAUSE),
+            clearing: Pacer::new(config.compaction_rate, now),
             written: None,
             clears_from: 0,
             cursor: ScrubCursor::START,
@@ -240,7 +240,7 @@ impl Background {
     }
 
     /// Returns the wall-clock time at `now` in Unix seconds, or zero if it is unknown.
-    fn wall(&self, now: Time) -> u64 {
+    fn unix_seconds(&self, now: Time) -> u64 {
         let since = now.saturating_since(self.started);
         let wall = |start: Duration| start.saturating_add(since).as_secs();
         self.config.wall_clock.map_or(0, wall)
@@ -249,7 +249,7 @@ impl Background {
     /// Schedules the next scrub step.
     fn plan_pass(&mut self, now: Time) {
         let interval = self.config.scrub_interval;
-        self.scrub.next = if self.state.cursor.is_some() || self.wanted {
+        self.scrub.next = if self.state.cursor.is_some() || self.scrub_requested {
             now
         } else if self.state.finished_pass == 0 {
             self.started + SCRUB_START_DELAY.min(interval)
@@ -261,7 +261,7 @@ impl Background {
     /// Returns the time since the last scrub pass began. It is zero if the clock has gone back past that point, so the
     /// next pass is never more than one interval away.
     fn pass_age(&self, now: Time) -> Duration {
-        match (self.wall(now), self.state.begun_s) {
+        match (self.unix_seconds(now), self.state.begun_s) {
             (0, _) | (_, 0) => now.saturating_since(self.pass_began),
             (wall, begun) => Duration::from_secs(wall.saturating_sub(begun)),
         }
@@ -273,32 +273,32 @@ impl Background {
         let planned = self.config.scrub_interval / 100 * SCRUB_PLANNED_PERCENT;
         let left = data_blocks.saturating_sub(self.state.checked) * BLOCK_BYTES as u64;
         let needed = left.checked_div(planned.saturating_sub(self.pass_age(now)).as_secs());
-        let needed = needed.filter(|_| !self.is_hurried).unwrap_or(u64::MAX);
+        let needed = needed.filter(|_| !self.is_expedited).unwrap_or(u64::MAX);
         needed.max(SCRUB_RATE_LOW).min(self.scrub.rate)
     }
 
     /// Handles an operator's scrub request: starts a pass now unless one is in progress, and runs it at the maximum
     /// rate.
-    pub(super) fn want_scrub(&mut self, now: Time) {
-        self.is_hurried = true;
+    pub(super) fn request_scrub(&mut self, now: Time) {
+        self.is_expedited = true;
         // If the scrub is disabled, use the low rate. This also resumes a pass that a restart interrupted.
         if self.scrub.rate == 0 {
             self.scrub.rate = SCRUB_RATE_LOW;
         }
         if self.state.cursor.is_none() {
-            self.wanted = true;
+            self.scrub_requested = true;
             self.scrub.next = now;
         }
     }
 
     /// Records a request submitted to the store, for tracking guest load and writes.
     pub(super) fn note_request(&mut self, now: Time, is_guest: bool, is_write: bool) {
-        self.turn_guest(now);
+        self.rotate_guest_window(now);
         self.guest.0 += u64::from(is_guest);
         self.round_writes += u64::from(is_write);
     }
 
-    fn turn_guest(&mut self, now: Time) {
+    fn rotate_guest_window(&mut self, now: Time) {
         const SECOND: Duration = Duration::from_secs(1);
         if now >= self.guest_until {
             let is_next = now < self.guest_until + SECOND;
@@ -309,21 +309,21 @@ impl Background {
 
     /// Returns the next background request that is due. Call until it returns `None`. `is_quiet` means that no request
     /// is waiting in the scheduler's queues.
-    pub(super) fn poll(&mut self, now: Time, is_quiet: bool) -> Option<(Chore, StoreRequest)> {
+    pub(super) fn poll(&mut self, now: Time, is_quiet: bool) -> Option<(BackgroundTask, StoreRequest)> {
         if self.scrub.since.is_none() && self.save {
             self.save = false;
             self.saved_checked = self.state.checked;
             self.scrub.since = Some(now);
-            return Some((Chore::SaveScrub, StoreRequest::SaveScrub { state: self.state }));
+            return Some((BackgroundTask::SaveScrub, StoreRequest::SaveScrub { state: self.state }));
         }
         if self.scrub.is_due(now) {
             self.scrub.since = Some(now);
             let from = self.state.cursor.unwrap_or_else(|| self.begin_pass(now));
             let blocks_max = SCRUB_STEP_BLOCKS;
-            return Some((Chore::Scrub, StoreRequest::Scrub { from, blocks_max }));
+            return Some((BackgroundTask::Scrub, StoreRequest::Scrub { from, blocks_max }));
         }
         if self.begin_clearing(now, is_quiet) {
-            return Some((Chore::ClearRegions, StoreRequest::ClearRegions));
+            return Some((BackgroundTask::ClearRegions, StoreRequest::ClearRegions));
         }
         if self.compaction.is_due(now) {
             let is_free = self.compacting_reads == 0 && self.written.is_none() && self.clearing.since.is_none();
@@ -341,14 +341,14 @@ impl Background {
                 self.begins_round = false;
             }
             self.compaction.since = Some(now);
-            return Some((Chore::Compact, StoreRequest::Compact { from: self.cursor }));
+            return Some((BackgroundTask::Compact, StoreRequest::Compact { from: self.cursor }));
         }
         None
     }
 
     /// Whether guest load is low enough for compaction.
     fn is_idle(&mut self, now: Time, is_quiet: bool) -> bool {
-        self.turn_guest(now);
+        self.rotate_guest_window(now);
         is_quiet && self.guest.0 + self.guest.1 <= COMPACT_GUEST_REQUESTS_MAX
     }
 
@@ -384,13 +384,13 @@ impl Background {
     }
 
     fn begin_pass(&mut self, now: Time) -> ScrubCursor {
-        self.wanted = false;
+        self.scrub_requested = false;
         self.pass_began = now;
         self.metadata.clear();
         self.state = ScrubState {
             pass: self.state.pass + 1,
             cursor: Some(ScrubCursor::START),
-            begun_s: self.wall(now),
+            begun_s: self.unix_seconds(now),
             checked: 0,
             damaged: 0,
             ..self.state
@@ -400,13 +400,13 @@ impl Background {
     }
 
     /// Returns the time at which [`poll`](Self::poll) should next be called.
-    pub(super) fn wake(&self) -> Option<Time> {
+    pub(super) fn next_wake(&self) -> Option<Time> {
         let save = (self.save && self.scrub.since.is_none()).then_some(self.started);
         [
             save,
-            self.scrub.wake(),
-            self.compaction.wake(),
-            self.written.and(self.clearing.wake()),
+            self.scrub.next_wake(),
+            self.compaction.next_wake(),
+            self.written.and(self.clearing.next_wake()),
         ]
         .into_iter()
         .flatten()
@@ -414,10 +414,10 @@ impl Background {
     }
 
     /// Handles the store's reply to a background request. `data_blocks` is the number of data blocks in the store.
-    pub(super) fn replied(&mut self, now: Time, chore: Chore, reply: StoreReply, data_blocks: u64) {
-        match (chore, reply) {
+    pub(super) fn handle_reply(&mut self, now: Time, task: BackgroundTask, reply: StoreReply, data_blocks: u64) {
+        match (task, reply) {
             (
-                Chore::Scrub,
+                BackgroundTask::Scrub,
                 StoreReply::Scrubbed {
                     checked,
                     damaged,
@@ -426,7 +426,7 @@ impl Background {
                 },
             ) => {
                 self.scrub
-                    .ended_at_rate(now, checked.into(), self.scrub_rate(now, data_blocks));
+                    .finish_step_at_rate(now, checked.into(), self.scrub_rate(now, data_blocks));
                 self.state.checked += u64::from(checked);
                 self.state.damaged += damaged.len() as u64;
                 self.state.cursor = next;
@@ -438,13 +438,13 @@ impl Background {
                     Some(_) => self.save |= self.state.checked - self.saved_checked >= SCRUB_SAVE_BLOCKS,
                 }
             }
-            (Chore::SaveScrub, _) => {
+            (BackgroundTask::SaveScrub, _) => {
                 // A failed save is harmless: a later one replaces it, and at worst part of the pass is repeated after a
                 // restart.
                 self.scrub.since = None;
             }
             (
-                Chore::Compact,
+                BackgroundTask::Compact,
                 StoreReply::Compacted {
                     windows,
                     moved,
@@ -454,7 +454,7 @@ impl Background {
                     ..
                 },
             ) => {
-                self.compaction.ended(now, u64::from(windows) + u64::from(moved));
+                self.compaction.finish_step(now, u64::from(windows) + u64::from(moved));
                 self.moved_blocks += u64::from(moved);
                 self.round_moved |= moved > 0;
                 self.note_damage(damaged);
@@ -465,17 +465,17 @@ impl Background {
                     self.compaction.next = now + COMPACT_PAUSE;
                 }
             }
-            (Chore::ClearRegions, reply) => self.cleared(now, reply),
-            (Chore::CompactRead, reply) => {
+            (BackgroundTask::ClearRegions, reply) => self.handle_cleared(now, reply),
+            (BackgroundTask::CompactRead, reply) => {
                 self.compacting_reads -= 1;
                 match reply {
                     StoreReply::Compacted { moved, .. } if moved > 0 => self.moved_blocks += u64::from(moved),
                     _ => self.compact_reads_next = now + COMPACT_READ_PAUSE,
                 }
             }
-            (Chore::Scrub, _) => self.failed_scrub(now),
-            (Chore::Compact, reply) => {
-                self.compaction.ended(now, 0);
+            (BackgroundTask::Scrub, _) => self.handle_scrub_failure(now),
+            (BackgroundTask::Compact, reply) => {
+                self.compaction.finish_step(now, 0);
                 self.compaction.next = now + RETRY_PAUSE;
                 // Stop compaction on a failed device.
                 if matches!(reply, StoreReply::Failed(StoreError::Poisoned(_))) {
@@ -485,7 +485,7 @@ impl Background {
         }
     }
 
-    fn cleared(&mut self, now: Time, reply: StoreReply) {
+    fn handle_cleared(&mut self, now: Time, reply: StoreReply) {
         let StoreReply::Compacted {
             windows,
             moved,
@@ -493,32 +493,32 @@ impl Background {
             ..
         } = reply
         else {
-            self.clearing.ended(now, 0);
+            self.clearing.finish_step(now, 0);
             self.clearing.next = now + RETRY_PAUSE;
             return;
         };
         let blocks = u64::from(windows) + u64::from(moved);
-        self.clearing.ended(now, blocks);
+        self.clearing.finish_step(now, blocks);
         self.clears_from += blocks.max(1);
         self.moved_blocks += u64::from(moved);
         self.note_damage(damaged);
     }
 
-    fn failed_scrub(&mut self, now: Time) {
-        self.scrub.ended(now, 0);
+    fn handle_scrub_failure(&mut self, now: Time) {
+        self.scrub.finish_step(now, 0);
         self.scrub.next = now + RETRY_PAUSE;
     }
 
     fn end_pass(&mut self, now: Time) {
         self.state = ScrubState {
-            finished_s: self.wall(now),
+            finished_s: self.unix_seconds(now),
             finished_pass: self.state.pass,
             finished_checked: self.state.checked,
             finished_damaged: self.state.damaged,
             ..self.state
         };
         self.save = true;
-        self.is_hurried = false;
+        self.is_expedited = false;
         self.scrub.next = now + self.config.scrub_interval.saturating_sub(self.pass_age(now));
         // Restore the configured rate, so that a requested pass does not enable a disabled scrub permanently.
         self.scrub.rate = self.config.scrub_rate;
@@ -540,12 +540,12 @@ impl Background {
     }
 
     /// Removes the blocks that are no longer damaged from the list of damage.
-    pub(super) fn forget_mended(&mut self, is_damaged: impl Fn(&DamagedBlock) -> bool) {
+    pub(super) fn forget_repaired(&mut self, is_damaged: impl Fn(&DamagedBlock) -> bool) {
         self.damage.retain(is_damaged);
     }
 
     /// Returns the number of background steps in flight.
-    pub(super) fn chores(&self) -> usize {
+    pub(super) fn steps_in_flight(&self) -> usize {
         let steps = [&self.scrub, &self.compaction, &self.clearing];
         steps.iter().filter(|pace| pace.since.is_some()).count() + self.compacting_reads
     }
@@ -566,7 +566,7 @@ impl Background {
         let has_interval = self.config.scrub_rate > 0 && !self.config.scrub_interval.is_zero();
         ScrubStatus {
             state: ScrubState { cursor, ..self.state },
-            damaged_metadata: self.metadata.iter().filter(|found| !found.is_mended).count() as u64,
+            damaged_metadata: self.metadata.iter().filter(|found| !found.is_repaired).count() as u64,
             moved_blocks: self.moved_blocks,
             is_overdue: cursor.is_some() && has_interval && self.pass_age(now) > self.config.scrub_interval,
             ..ScrubStatus::default()

@@ -19,7 +19,7 @@ use crate::store::api::{StoreError, StoreRequest};
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Handles the first message of a connection. Responds with the device's own hello, or rejects the peer and closes
     /// the connection.
-    pub(super) fn hello(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_hello(&mut self, conn: ConnId, envelope: Envelope) {
         let Message::Hello(hello) = &envelope.message else {
             unreachable!("the caller looked");
         };
@@ -28,19 +28,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .admit(conn, hello, &mine)
             .map_or_else(Message::Failed, |()| Message::Hello(mine));
         let refused = match &message {
-            Message::Failed(failed) => Some(failed.words.clone()),
+            Message::Failed(failed) => Some(failed.message.clone()),
             _ => None,
         };
-        let answer = Envelope { message, ..envelope };
-        self.actions.push_back(HostAction::Send { conn, envelope: answer });
-        if let Some(words) = refused {
-            self.close(conn, CloseReason::Refused(words));
+        let response = Envelope { message, ..envelope };
+        self.actions.push_back(HostAction::Send {
+            conn,
+            envelope: response,
+        });
+        if let Some(reason) = refused {
+            self.close(conn, CloseReason::Refused(reason));
         }
     }
 
     /// Sends a shutdown notice to the holders whose protocol version supports it, so that their logs can distinguish a
     /// clean stop from a crash.
-    pub fn tell_stopping(&mut self) {
+    pub fn notify_stopping(&mut self) {
         let message = Message::Stopping(Empty);
         for (&conn, connection) in &self.connections {
             let understands = connection
@@ -57,11 +60,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn admit(&mut self, conn: ConnId, theirs: &Hello, mine: &Hello) -> Result<(), Failed> {
         let version = self.check_hello(theirs, mine)?;
         let shown = theirs.capability.as_deref();
-        let access = shown.map(|shown| self.judge(conn, shown, Access::Read)).transpose()?;
+        let access = shown
+            .map(|shown| self.verify_access(conn, shown, Access::Read))
+            .transpose()?;
         let connection = self.connections.get_mut(&conn).expect("it was looked up before");
-        connection.greeted(theirs, version);
+        connection.record_hello(theirs, version);
         if let Some((shown, access)) = shown.zip(access) {
-            connection.proves(shown, access, 1, |_| false);
+            connection.add_proof(shown, access, 1, |_| false);
         }
         Ok(())
     }
@@ -89,22 +94,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn check_hello(&self, theirs: &Hello, mine: &Hello) -> Result<u16, Failed> {
         let version = mine.common_version(theirs).ok_or_else(|| {
-            let words = format!(
+            let reason = format!(
                 "this device speaks feature levels {} to {}, you speak {} to {}: upgrade the older side",
                 mine.version_min, mine.version_max, theirs.version_min, theirs.version_max
             );
-            Failed::new(FailureKind::VersionUnsupported, words)
+            Failed::new(FailureKind::VersionUnsupported, reason)
         })?;
         if theirs.cluster != mine.cluster {
-            let words = format!("this device is of cluster {}, not of {}", mine.cluster, theirs.cluster);
-            return Err(Failed::new(FailureKind::WrongCluster, words));
+            let reason = format!("this device is of cluster {}, not of {}", mine.cluster, theirs.cluster);
+            return Err(Failed::new(FailureKind::WrongCluster, reason));
         }
         if theirs.device != mine.device {
-            let words = format!(
+            let reason = format!(
                 "this is device {}, not {}: ask the metadata servers where that is now",
                 mine.device, theirs.device
             );
-            return Err(Failed::new(FailureKind::WrongDevice, words));
+            return Err(Failed::new(FailureKind::WrongDevice, reason));
         }
         Ok(version)
     }
@@ -114,11 +119,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let limits = self.config.limits;
         let volume = capability.volume;
         let generation = capability.generation;
-        let access = self.judge(request.conn, capability, Access::Probe);
-        let access = access.and_then(|access| self.check_named(request.holder, seal).map(|()| access));
+        let access = self.verify_access(request.conn, capability, Access::Probe);
+        let access = access.and_then(|access| self.check_is_member(request.holder, seal).map(|()| access));
         let access = match access.and_then(|access| self.check_generation(request.conn, capability).map(|()| access)) {
             Ok(access) => access,
-            Err(failed) => return self.answer(request, Message::Failed(failed)),
+            Err(failed) => return self.respond(request, Message::Failed(failed)),
         };
         let connection = self
             .connections
@@ -126,26 +131,26 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .expect("its request has just come");
         let rules = &self.rules;
         let over = |holder: Holder| holder.generation < rules.seen(holder.volume);
-        if !connection.proves(capability, access, limits.volumes_per_connection, over) {
-            let words = format!(
+        if !connection.add_proof(capability, access, limits.volumes_per_connection, over) {
+            let reason = format!(
                 "more than {} volumes on one connection: open another one",
                 limits.volumes_per_connection
             );
-            return self.fail(request, FailureKind::TooManyInFlight, words);
+            return self.fail(request, FailureKind::TooManyInFlight, reason);
         }
         if let Some(error) = self.store.failed() {
-            return self.answer(request, Message::Failed(failed(StoreError::Poisoned(error))));
+            return self.respond(request, Message::Failed(failed(StoreError::Poisoned(error))));
         }
         let holder = request.holder;
         let step = self.rules.seal(holder);
         // A probe's seal does not mean that the holder has reconnected, so it cancels nothing.
         if access == Access::Write && !matches!(step, SealStep::Fenced(_)) {
-            self.give_up_fetches(volume, request.conn);
-            self.give_up_waiting(request);
-            self.take_share(volume, capability.share);
+            self.cancel_fetches(volume, request.conn);
+            self.reject_abandoned(request);
+            self.set_share(volume, capability.share);
         }
         match step {
-            SealStep::Fenced(seen) => return self.answer(request, Message::Failed(Failed::fenced(seen))),
+            SealStep::Fenced(seen) => return self.respond(request, Message::Failed(Failed::fenced(seen))),
             SealStep::Durable => {}
             SealStep::MakeDurable => {
                 self.refuse_waiting(holder);
@@ -157,10 +162,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }
         }
         self.seals.wait(*request);
-        self.try_open(volume);
+        self.complete_ready_seals(volume);
     }
 
-    fn take_share(&mut self, volume: VolumeId, mut share: Share) {
+    fn set_share(&mut self, volume: VolumeId, mut share: Share) {
         if self.config.planted.is(Planted::FloorIgnored) {
             share.floor_iops = 0;
         }
@@ -186,14 +191,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         );
         for request in waiting.into_iter().filter_map(|queued| queued.request) {
             let fenced = Message::Failed(Failed::fenced(holder.generation));
-            self.answer(&request, fenced);
+            self.respond(&request, fenced);
         }
     }
 
     /// Rejects the queued requests that the holder sent on connections older than that of `seal`. The holder has
     /// abandoned those connections and resends on the new one. If the old requests stayed queued, a congested old
     /// connection would block the new one.
-    fn give_up_waiting(&mut self, seal: &Request) {
+    fn reject_abandoned(&mut self, seal: &Request) {
         let connections = &self.connections;
         let is_given_up = |request: Request| {
             // Keep the requests of other devices that read on the holder's behalf: they do not know that it
@@ -207,8 +212,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         );
         let parked = self.tables.take(is_given_up);
         for request in waiting.into_iter().filter_map(|queued| queued.request).chain(parked) {
-            let words = "its client has a newer connection: ask there";
-            self.fail(&request, FailureKind::TooManyInFlight, words);
+            let reason = "its client has a newer connection: ask there";
+            self.fail(&request, FailureKind::TooManyInFlight, reason);
         }
     }
 
@@ -219,20 +224,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let order = self.check_config(request, group, &join.config);
         let order = match order.and_then(|order| self.check_table(holder, None).map(|()| order)) {
             Ok(order) => order,
-            Err(failed) => return self.answer(request, Message::Failed(failed)),
+            Err(failed) => return self.respond(request, Message::Failed(failed)),
         };
-        self.give_up_fetches_of(group);
+        self.cancel_group_fetches(group);
         let underway = self
-            .working
+            .in_flight
             .values()
             .any(|working| matches!(working.task, Task::Join { group: other, .. } if other == group));
         let held = self.store.membership(group);
         let is_known = |held: Membership| order.is_lt() || (order.is_eq() && role == held.role);
         if held.is_some_and(is_known) && !underway {
-            return self.joined(request, group, false);
+            return self.finish_join(request, group, false);
         }
         if let Err(failed) = self.check_join(join) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         // An ejected member that has lost part of its index cannot be compared, so it restarts empty. This is safe
         // because a later configuration lists it as joining, so nothing relies on its data.
@@ -255,32 +260,32 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(Some(*request), task, None, create);
     }
 
-    pub(super) fn joined(&mut self, request: &Request, group: GroupId, created: bool) {
+    pub(super) fn finish_join(&mut self, request: &Request, group: GroupId, created: bool) {
         if created {
-            self.stables.remove(&group);
+            self.stable_watermarks.remove(&group);
         }
         let layout = self.stored_layout(group);
         if let Some(proof) = self.proof_mut(request) {
             proof.layout = layout;
         }
-        let stable = self.stables.get(&group).copied().unwrap_or_default();
+        let stable = self.stable_watermarks.get(&group).copied().unwrap_or_default();
         let joined = Joined {
             holder: request.holder,
             group: group.index,
             created,
             stable,
         };
-        self.answer(request, Message::Joined(joined));
+        self.respond(request, Message::Joined(joined));
     }
 
     /// Records the stable watermark of a replica, unless a higher one is known. A watermark from a generation later
     /// than any seen here is ignored, because it would stop later holders from comparing the members.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
-        if self.stables.get(&group).is_none_or(|known| stable > *known)
+        if self.stable_watermarks.get(&group).is_none_or(|known| stable > *known)
             && stable.generation() <= self.rules.seen(group.volume)
             && self.store.membership(group).is_some()
         {
-            self.stables.insert(group, stable);
+            self.stable_watermarks.insert(group, stable);
             self.store.note_stable(self.now, group, stable);
         }
     }
@@ -290,7 +295,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Ok(_) => Message::Confirmed(*confirm),
             Err(failed) => Message::Failed(failed),
         };
-        self.answer(request, message);
+        self.respond(request, message);
     }
 
     /// Handles `Release`, by which a holder gives up its read grant. A fenced holder may release too, which ends the
@@ -303,7 +308,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .get_mut(&request.conn)
             .expect("its request has just come");
         if let Err(failed) = allows(connection.proof(holder), Access::Write, holder) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         connection.release(holder);
         // Ignore the watermarks of a fenced holder: a later holder may have recreated the replicas.
@@ -313,8 +318,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             }
         }
         self.rules.release(holder);
-        self.answer(request, Message::Released(Confirm { holder }));
-        self.try_open(holder.volume);
+        self.respond(request, Message::Released(Confirm { holder }));
+        self.complete_ready_seals(holder.volume);
     }
 
     /// Checks that a holder's request may be executed: its generation is the one currently served, and its connection
@@ -336,17 +341,17 @@ fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proo
     match shown {
         None => Err(not_sealed(holder)),
         Some(proof) if proof.access < needed => {
-            let words = format!("the capability for volume {} is for reading only", holder.volume);
-            Err(Failed::new(FailureKind::Unauthorized, words))
+            let reason = format!("the capability for volume {} is for reading only", holder.volume);
+            Err(Failed::new(FailureKind::Unauthorized, reason))
         }
         Some(proof) => Ok(proof),
     }
 }
 
 fn not_sealed(holder: Holder) -> Failed {
-    let words = format!(
+    let reason = format!(
         "generation {} of volume {} is not sealed on this connection: send a seal and wait for its answer first",
         holder.generation, holder.volume
     );
-    Failed::new(FailureKind::NotSealed, words)
+    Failed::new(FailureKind::NotSealed, reason)
 }

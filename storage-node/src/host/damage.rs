@@ -13,7 +13,7 @@ use super::{ConnId, DeviceHost, HostAction, ReplicaStore};
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns up to `HELD_MAX` live attachments: those whose holder is connected, has presented the capability for the
     /// highest generation seen, and has not released the volume.
-    pub(super) fn held(&self) -> Vec<Holder> {
+    pub(super) fn live_attachments(&self) -> Vec<Holder> {
         let mut held: BTreeSet<Holder> = BTreeSet::new();
         for connection in self.guests() {
             let live = connection.1.holds();
@@ -42,7 +42,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Notifies each connected holder of its volume's damaged blocks on this device. The store bounds the list of
     /// damage, so the full list is sent every time.
-    pub(super) fn tell_damage(&mut self) {
+    pub(super) fn notify_damage(&mut self) {
         self.next_damage = self.now + DAMAGE_INTERVAL;
         let mut holders: BTreeMap<VolumeId, (ConnId, Holder)> = BTreeMap::new();
         for (conn, connection) in self.guests().filter(|(_, c)| !c.congested) {
@@ -52,12 +52,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 holders.insert(holder.volume, (*conn, holder));
             }
         }
-        let mut told: Vec<(ConnId, Damaged)> = Vec::new();
+        let mut notices: Vec<(ConnId, Damaged)> = Vec::new();
         for (group, layer, range) in self.store.damage() {
             let Some((conn, holder)) = holders.get(&group.volume) else {
                 continue;
             };
-            let open = told.last_mut().filter(|(to, damaged)| {
+            let open = notices.last_mut().filter(|(to, damaged)| {
                 (*to, damaged.holder.group(damaged.group)) == (*conn, group) && damaged.runs.len() < DAMAGED_RUNS_MAX
             });
             match open {
@@ -66,11 +66,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     let holder = *holder;
                     let runs = vec![(layer, range)];
                     let group = group.index;
-                    told.push((*conn, Damaged { holder, group, runs }));
+                    notices.push((*conn, Damaged { holder, group, runs }));
                 }
             }
         }
-        for (conn, damaged) in told {
+        for (conn, damaged) in notices {
             let envelope = Envelope {
                 class: Class::Repair,
                 ..Envelope::new(Correlation(0), Message::Damaged(damaged))

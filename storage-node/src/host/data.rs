@@ -11,8 +11,8 @@ use cairn_proto::units::BlockRange;
 
 use super::access::{Access, unauthorized};
 use super::frozen::check_version;
-use super::views::other_table;
-use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
+use super::views::table_mismatch;
+use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
@@ -30,7 +30,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let range = write.range;
         let checked = self
             .authorize_change(request, None, write.group, write.layer, range)
-            .and_then(|()| self.check_open(volume, write.layer))
+            .and_then(|()| self.check_layer_writable(volume, write.layer))
             .and_then(|()| match &write.data {
                 WriteData::Data { bytes, checksums } => {
                     let blocks = (0..range.count()).zip(checksums.iter().copied());
@@ -39,7 +39,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 WriteData::Zero | WriteData::Discard => Ok(()),
             });
         if let Err(failed) = checked {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         let group = write.holder.group(write.group);
         let stable = write.stable;
@@ -54,7 +54,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             range,
             version: write.version,
             content,
-            puts_back: write.puts_back,
+            is_undo: write.is_undo,
         };
         self.enqueue(request, cost, Task::Write { group, stable }, work);
     }
@@ -66,7 +66,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
-            Err(failed) => self.answer(request, Message::Failed(failed)),
+            Err(failed) => self.respond(request, Message::Failed(failed)),
         }
     }
 
@@ -75,7 +75,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
         match self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
-                self.answer(request, Message::Failed(failed))
+                self.respond(request, Message::Failed(failed))
             }
             _ => self.enqueue_copy(request, copy),
         }
@@ -84,7 +84,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Implements the deliberate test bug `FetchAckedEarly`: acknowledges fetched data as durable before writing it.
     pub(super) fn write_acked(&mut self, request: &Request, copy: Copy) {
         let commit = self.store.commit();
-        self.answer(
+        self.respond(
             request,
             Message::Durable(cairn_proto::message::Durable {
                 commit,
@@ -99,7 +99,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         };
         let work = copy_request(copy);
         let request = None;
-        self.queues.push(key, cost, Queued { request, task, work });
+        self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 
     pub(super) fn verify_copy(&self, copy: &Copy) -> Result<(), Failed> {
@@ -128,9 +128,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
         let checked = self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range);
         if let Err(failed) = checked.and_then(|()| check_version(copy.holder, &copy.state)) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
-        let (block, apply) = self.apply_of_hole(request, &copy);
+        let (block, apply) = self.hole_apply_mode(request, &copy);
         let work = StoreRequest::CopyHole {
             group: copy.holder.group(copy.group),
             layer: copy.layer,
@@ -155,7 +155,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             checked => checked.and_then(|_| self.check_blocks(request, read.blocks)),
         };
         if let Err(failed) = checked {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         let group = read.holder.group(read.group);
         let layer = read.layer;
@@ -164,7 +164,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group,
             layer,
             range,
-            born_only: read.blocks != Blocks::Shown,
+            born_only: read.blocks != Blocks::Visible,
         };
         self.enqueue(request, range.count(), Task::Read { group, layer, range }, work);
     }
@@ -172,7 +172,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn collect(&mut self, request: &Request, collect: &Collect) {
         let checked = self.authorize(request, Access::Write);
         if let Err(failed) = checked.and_then(|_| self.check_blocks(request, collect.blocks)) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         let work = StoreRequest::Collect {
             group: collect.holder.group(collect.group),
@@ -180,14 +180,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             to: collect.to,
             above: collect.above,
             runs_max: COLLECT_RUNS_MAX,
-            born_only: collect.blocks != Blocks::Shown,
+            born_only: collect.blocks != Blocks::Visible,
         };
         self.enqueue(request, collect_cost(collect.from, collect.to), Task::Collect, work);
     }
 
     fn check_blocks(&self, request: &Request, blocks: Blocks) -> Result<(), Failed> {
         match blocks {
-            Blocks::Shown => self.check_table(request.holder, None),
+            Blocks::Visible => self.check_table(request.holder, None),
             Blocks::Born(number) => self.check_table(request.holder, Some(number)),
         }
     }
@@ -195,7 +195,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn enqueue(&mut self, request: &Request, cost: u32, task: Task, work: StoreRequest) {
         let key = (request.holder.volume, request.class);
         let request = Some(*request);
-        self.queues.push(key, cost, Queued { request, task, work });
+        self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 
     /// Checks that the request may write `range` of `layer`. The store separately checks that the block versions belong
@@ -216,9 +216,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 "blocks {range} are beyond the {} chunks of the capability: show a newer one",
                 proof.chunks
             ))),
-            Ok(_) if !self.has_view(request.holder.volume, layer) => {
-                Err(other_table(format!("layer {layer} is no view: send the table first")))
-            }
+            Ok(_) if !self.has_view(request.holder.volume, layer) => Err(table_mismatch(format!(
+                "layer {layer} is no view: send the table first"
+            ))),
             checked => {
                 let proof = checked?;
                 self.check_table(request.holder, table)?;
@@ -243,12 +243,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let block = range.volume_block(index);
             let computed = block_checksum(volume, block, content);
             if computed != stated {
-                let words = format!(
+                let message = format!(
                     "block {block} of volume {volume} came with checksum {:08x} and content of {:08x}: it was damaged \
                      on the way, send it again",
                     stated.0, computed.0
                 );
-                return Err(Failed::new(FailureKind::ChecksumMismatch, words));
+                return Err(Failed::new(FailureKind::ChecksumMismatch, message));
             }
         }
         Ok(())

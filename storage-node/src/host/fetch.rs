@@ -11,7 +11,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{ClientId, CommitSeq, Correlation, DeviceId, GroupId, VolumeId};
 use cairn_proto::message::{
-    Envelope, Failed, FailureKind, Fetch, Hello, Holder, Message, PeerLimits, Purpose, ReadAnswer, features,
+    Envelope, Failed, FailureKind, Fetch, Hello, Holder, Message, PeerLimits, Purpose, ReadResponse, features,
 };
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
@@ -28,7 +28,7 @@ pub(super) struct Fetches {
     /// Number of fetches still waiting for data from their source device.
     len: usize,
     /// Bytes requested from source devices and not yet received.
-    reading: u64,
+    bytes_in_flight: u64,
     /// Total bytes fetched since startup.
     fetched: u64,
 }
@@ -36,7 +36,7 @@ pub(super) struct Fetches {
 /// Identifies a connection to a source device. Holders never share one, because its hello carries one holder's
 /// capability.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Key {
+struct SourceKey {
     device: DeviceId,
     /// Commit sequence that the source recovered at startup, which identifies the run of its process.
     recovered: CommitSeq,
@@ -44,28 +44,28 @@ struct Key {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum PeerState {
     /// Connecting and exchanging hellos, which must complete by `until`.
     Connecting {
         until: Time,
     },
-    Up,
+    Connected,
 }
 
 /// A connection to a source device, with the fetches that use it.
 struct Peer {
-    key: Key,
-    stage: Stage,
+    key: SourceKey,
+    stage: PeerState,
     /// Fetches whose read has not been sent yet.
-    waiting: VecDeque<Pending>,
+    waiting: VecDeque<PendingFetch>,
     /// Reads in flight, by correlation id.
-    sent: BTreeMap<Correlation, Sent>,
+    sent: BTreeMap<Correlation, InFlightRead>,
     /// Time of the last activity, from which the idle timeout is counted.
     idle_since: Time,
 }
 
 /// A holder's `Fetch` request that is waiting for its data.
-struct Pending {
+struct PendingFetch {
     request: Request,
     fetch: Fetch,
     /// Time by which the data must have arrived.
@@ -73,9 +73,9 @@ struct Pending {
 }
 
 /// A read in flight to a source device.
-struct Sent {
+struct InFlightRead {
     /// The fetch that the read is for, or `None` if it was cancelled.
-    pending: Option<Pending>,
+    pending: Option<PendingFetch>,
     bytes: u64,
     deadline: Time,
 }
@@ -87,14 +87,14 @@ impl Peer {
 
     /// Returns the connection's earliest deadline. This runs in every event loop iteration, so it checks only the
     /// oldest fetches, which is enough because all have the same timeout.
-    fn due(&self, idle: std::time::Duration) -> Time {
+    fn next_deadline(&self, idle: std::time::Duration) -> Time {
         let waiting = self.waiting.front().map(|pending| pending.deadline);
         let sent = self.sent.values().next().map(|sent| sent.deadline);
         let first = waiting.into_iter().chain(sent).min();
         let stage = match self.stage {
-            Stage::Connecting { until } => Some(until),
-            Stage::Up if self.is_idle() => Some(self.idle_since + idle),
-            Stage::Up => None,
+            PeerState::Connecting { until } => Some(until),
+            PeerState::Connected if self.is_idle() => Some(self.idle_since + idle),
+            PeerState::Connected => None,
         };
         first.into_iter().chain(stage).min().unwrap_or(Time::MAX)
     }
@@ -117,12 +117,12 @@ impl Fetches {
     }
 
     /// Returns the bytes requested from other devices and not yet received.
-    pub(super) fn reading(&self) -> u64 {
-        self.reading
+    pub(super) fn bytes_in_flight(&self) -> u64 {
+        self.bytes_in_flight
     }
 
     /// Removes and returns the fetches for which `matches` returns true.
-    fn take(&mut self, matches: impl Fn(&Request, &Fetch) -> bool) -> Vec<Pending> {
+    fn take(&mut self, matches: impl Fn(&Request, &Fetch) -> bool) -> Vec<PendingFetch> {
         let mut taken = Vec::new();
         for peer in self.peers.values_mut() {
             for pending in std::mem::take(&mut peer.waiting) {
@@ -132,7 +132,7 @@ impl Fetches {
                     peer.waiting.push_back(pending);
                 }
             }
-            let wanted = |pending: &mut Pending| matches(&pending.request, &pending.fetch);
+            let wanted = |pending: &mut PendingFetch| matches(&pending.request, &pending.fetch);
             let sent = peer.sent.values_mut();
             taken.extend(sent.filter_map(|sent| sent.pending.take_if(wanted)));
         }
@@ -141,13 +141,13 @@ impl Fetches {
     }
 
     /// Removes a connection, and returns the fetches that were waiting on it.
-    fn remove(&mut self, id: PeerId) -> Vec<Pending> {
+    fn remove(&mut self, id: PeerId) -> Vec<PendingFetch> {
         let Some(peer) = self.peers.remove(&id) else {
             return Vec::new();
         };
-        self.reading -= peer.sent.values().map(|sent| sent.bytes).sum::<u64>();
+        self.bytes_in_flight -= peer.sent.values().map(|sent| sent.bytes).sum::<u64>();
         let sent = peer.sent.into_values().filter_map(|sent| sent.pending);
-        let lost: Vec<Pending> = sent.chain(peer.waiting).collect();
+        let lost: Vec<PendingFetch> = sent.chain(peer.waiting).collect();
         self.len -= lost.len();
         lost
     }
@@ -158,22 +158,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// necessary.
     pub(super) fn fetch(&mut self, request: &Request, fetch: Fetch) {
         if let Err(failed) = self.authorize_change(request, Some(fetch.table), fetch.group, fetch.layer, fetch.range) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         let capability = &fetch.capability;
         let holder = fetch.holder;
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
         if !is_its_own {
-            let words = "the capability that a fetch is to show is not its client's";
-            return self.fail(request, FailureKind::Unauthorized, words);
+            let reason = "the capability that a fetch is to show is not its client's";
+            return self.fail(request, FailureKind::Unauthorized, reason);
         }
         if let Err(failed) = self.check_card(&fetch.from).and_then(|()| self.check_source(&fetch)) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         // Do not compare the capability's key with the connection's: during a key rotation, the holder may use its new
         // key on an old connection.
         if let Err(failed) = self.check_capability(capability) {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         if fetch.from.device() == self.config.device {
             return self.fail(request, FailureKind::Invalid, "a device fetches nothing from itself");
@@ -181,10 +181,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let limits = self.config.limits;
         let (own_fetches, own_peers) = self.fetches_of_key(request.conn);
         if self.fetches.len + own_fetches >= limits.fetches {
-            let words = format!("{} fetches wait here already: send the blocks", self.fetches.len);
-            return self.fail(request, FailureKind::NotFetched, words);
+            let reason = format!("{} fetches wait here already: send the blocks", self.fetches.len);
+            return self.fail(request, FailureKind::NotFetched, reason);
         }
-        let key = Key {
+        let key = SourceKey {
             device: fetch.from.device(),
             recovered: fetch.recovered,
             holder,
@@ -193,12 +193,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let has_room = 2 * own_peers < limits.fetch_peers;
         let Some(id) = known
             .map(|(id, _)| *id)
-            .or_else(|| has_room.then(|| self.reach(key, &fetch.from))?)
+            .or_else(|| has_room.then(|| self.dial(key, &fetch.from))?)
         else {
-            let words = format!("{} connections to other devices are in use", self.fetches.peers.len());
-            return self.fail(request, FailureKind::NotFetched, words);
+            let reason = format!("{} connections to other devices are in use", self.fetches.peers.len());
+            return self.fail(request, FailureKind::NotFetched, reason);
         };
-        let pending = Pending {
+        let pending = PendingFetch {
             request: *request,
             fetch,
             deadline: self.now + limits.fetch_timeout,
@@ -206,7 +206,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let peer = self.fetches.peers.get_mut(&id).expect("it was just found");
         peer.waiting.push_back(pending);
         self.fetches.len += 1;
-        self.ask_peers();
+        self.send_peer_reads();
     }
 
     /// Returns the number of fetches, and of source connections, used by the peer key of `conn`. One key may use at
@@ -226,7 +226,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Starts connecting to a source device, evicting an idle connection if the limit is reached. Returns `None` if all
     /// allowed connections are busy.
-    fn reach(&mut self, key: Key, card: &Arc<DeviceCard>) -> Option<PeerId> {
+    fn dial(&mut self, key: SourceKey, card: &Arc<DeviceCard>) -> Option<PeerId> {
         let limits = &self.config.limits;
         if self.fetches.peers.len() >= limits.fetch_peers {
             let idle = self.fetches.peers.iter().filter(|(_, peer)| peer.is_idle());
@@ -237,7 +237,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.fetches.next_peer += 1;
         let peer = Peer {
             key,
-            stage: Stage::Connecting {
+            stage: PeerState::Connecting {
                 until: self.now + self.config.limits.fetch_connect_timeout,
             },
             waiting: VecDeque::new(),
@@ -246,7 +246,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         };
         self.fetches.peers.insert(id, peer);
         let card = card.clone();
-        self.actions.push_back(HostAction::Reach { peer: id, card });
+        self.actions.push_back(HostAction::Dial { peer: id, card });
         Some(id)
     }
 
@@ -285,32 +285,36 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Handles a frame received from a source device.
-    pub(super) fn peer_frame(&mut self, id: PeerId, envelope: Envelope) {
+    pub(super) fn handle_peer_frame(&mut self, id: PeerId, envelope: Envelope) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
         };
         match (peer.stage, envelope.message) {
-            (Stage::Connecting { .. }, Message::Hello(theirs)) => self.peer_greeted(id, &theirs),
-            (Stage::Connecting { .. }, Message::Failed(failed)) => {
+            (PeerState::Connecting { .. }, Message::Hello(theirs)) => self.handle_peer_hello(id, &theirs),
+            (PeerState::Connecting { .. }, Message::Failed(failed)) => {
                 self.drop_peer(id, FailureKind::PeerUnreachable, &format!("it refused: {failed}"));
             }
-            (Stage::Up, Message::ReadAnswer(answer)) => self.peer_answered(id, envelope.correlation, Ok(answer)),
-            (Stage::Up, Message::Failed(failed)) => self.peer_answered(id, envelope.correlation, Err(failed)),
+            (PeerState::Connected, Message::ReadAnswer(response)) => {
+                self.handle_peer_response(id, envelope.correlation, Ok(response))
+            }
+            (PeerState::Connected, Message::Failed(failed)) => {
+                self.handle_peer_response(id, envelope.correlation, Err(failed))
+            }
             // This notification is meant for the volume's holder, which receives its own copy.
-            (Stage::Up, Message::Damaged(_)) => {}
+            (PeerState::Connected, Message::Damaged(_)) => {}
             (_, message) => {
-                let words = format!("it sent {} out of turn", message.name());
-                self.drop_peer(id, FailureKind::PeerUnreachable, &words);
+                let reason = format!("it sent {} out of turn", message.name());
+                self.drop_peer(id, FailureKind::PeerUnreachable, &reason);
             }
         }
     }
 
-    fn peer_greeted(&mut self, id: PeerId, theirs: &Hello) {
+    fn handle_peer_hello(&mut self, id: PeerId, theirs: &Hello) {
         let now = self.now;
         let cluster = self.config.cluster;
         let peer = self.fetches.peers.get_mut(&id).expect("the caller has looked");
         let known = peer.waiting.iter().map(|pending| pending.fetch.commit).max();
-        let words = if theirs.cluster != cluster {
+        let reason = if theirs.cluster != cluster {
             "it is of another cluster"
         } else if theirs.device != peer.key.device {
             "another device answers there"
@@ -320,14 +324,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             // The holder will notice the restart itself, and compare the source's replica if it lost commits.
             return self.drop_peer(id, FailureKind::NotFetched, "it was started anew");
         } else {
-            (peer.stage, peer.idle_since) = (Stage::Up, now);
-            return self.ask_peers();
+            (peer.stage, peer.idle_since) = (PeerState::Connected, now);
+            return self.send_peer_reads();
         };
-        self.drop_peer(id, FailureKind::PeerUnreachable, words);
+        self.drop_peer(id, FailureKind::PeerUnreachable, reason);
     }
 
     /// Sends reads for waiting fetches, as far as the in-flight limits allow.
-    fn ask_peers(&mut self) {
+    fn send_peer_reads(&mut self) {
         let limits = self.config.limits;
         let mut ids: Vec<PeerId> = self.fetches.peers.keys().copied().collect();
         // Serve the least busy connections first; otherwise the oldest would always use up the byte limit.
@@ -336,21 +340,21 @@ impl<S: ReplicaStore> DeviceHost<S> {
             loop {
                 let fetches = &mut self.fetches;
                 let peer = fetches.peers.get_mut(&id).expect("it was just listed");
-                if peer.stage != Stage::Up || peer.sent.len() >= limits.fetches_per_peer {
+                if peer.stage != PeerState::Connected || peer.sent.len() >= limits.fetches_per_peer {
                     break;
                 }
                 let Some(next) = peer.waiting.front() else { break };
                 let bytes = next.fetch.range.bytes() as u64;
                 // One read is always allowed when none is in flight, whatever its size.
-                if fetches.reading > 0 && fetches.reading + bytes > limits.fetch_bytes {
+                if fetches.bytes_in_flight > 0 && fetches.bytes_in_flight + bytes > limits.fetch_bytes {
                     return;
                 }
                 let pending = peer.waiting.pop_front().expect("it was just there");
                 fetches.next_correlation += 1;
                 let correlation = Correlation(fetches.next_correlation);
-                fetches.reading += bytes;
+                fetches.bytes_in_flight += bytes;
                 let read = pending.fetch.read();
-                let sent = Sent {
+                let sent = InFlightRead {
                     deadline: pending.deadline,
                     pending: Some(pending),
                     bytes,
@@ -362,7 +366,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Handles a source device's response to a read.
-    fn peer_answered(&mut self, id: PeerId, correlation: Correlation, answer: Result<ReadAnswer, Failed>) {
+    fn handle_peer_response(&mut self, id: PeerId, correlation: Correlation, response: Result<ReadResponse, Failed>) {
         let now = self.now;
         let fetches = &mut self.fetches;
         let peer = fetches.peers.get_mut(&id).expect("the caller has looked");
@@ -370,25 +374,25 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.drop_peer(id, FailureKind::PeerUnreachable, "it answered what was not asked");
         };
         peer.idle_since = now;
-        fetches.reading -= sent.bytes;
-        if let Ok(answer) = &answer {
-            fetches.fetched += answer.bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
+        fetches.bytes_in_flight -= sent.bytes;
+        if let Ok(response) = &response {
+            fetches.fetched += response.bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         }
         if let Some(pending) = sent.pending {
             fetches.len -= 1;
-            self.fetched(pending, answer);
+            self.complete_fetch(pending, response);
         }
-        self.ask_peers();
+        self.send_peer_reads();
     }
 
     /// Completes a fetch: verifies the received data and writes it like a `Copy`, or fails the holder's request with
     /// `NotFetched`.
-    fn fetched(&mut self, pending: Pending, answer: Result<ReadAnswer, Failed>) {
-        let Pending { request, fetch, .. } = pending;
+    fn complete_fetch(&mut self, pending: PendingFetch, response: Result<ReadResponse, Failed>) {
+        let PendingFetch { request, fetch, .. } = pending;
         let from = fetch.from.device();
-        let copy = answer
+        let copy = response
             .map_err(|failed| failed.to_string())
-            .and_then(|answer| fetch.copy(answer).map_err(str::to_string))
+            .and_then(|response| fetch.copy(response).map_err(str::to_string))
             .and_then(|copy| {
                 self.verify_copy(&copy)
                     .map_err(|failed| failed.to_string())
@@ -397,42 +401,42 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match copy {
             Ok(copy) if self.config.planted.is(Planted::FetchAckedEarly) => self.write_acked(&request, copy),
             Ok(copy) => self.write_fetched(&request, copy),
-            Err(words) => self.fail(&request, FailureKind::NotFetched, format!("from {from}: {words}")),
+            Err(reason) => self.fail(&request, FailureKind::NotFetched, format!("from {from}: {reason}")),
         }
     }
 
     /// Fails the fetches of a source connection that has closed or could not be established.
-    pub(super) fn peer_ended(&mut self, id: PeerId) {
+    pub(super) fn handle_peer_disconnect(&mut self, id: PeerId) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
         };
-        let (kind, words) = match peer.stage {
-            Stage::Connecting { .. } => (FailureKind::PeerUnreachable, "it can't be reached from here"),
-            Stage::Up => (FailureKind::NotFetched, "the connection to it is over"),
+        let (kind, reason) = match peer.stage {
+            PeerState::Connecting { .. } => (FailureKind::PeerUnreachable, "it can't be reached from here"),
+            PeerState::Connected => (FailureKind::NotFetched, "the connection to it is over"),
         };
         let lost = self.fetches.remove(id);
-        self.refuse_fetches(lost, kind, words);
-        self.ask_peers();
+        self.refuse_fetches(lost, kind, reason);
+        self.send_peer_reads();
     }
 
-    /// Closes a connection to a source device, and fails its fetches with `kind` and the message `words`.
-    fn drop_peer(&mut self, id: PeerId, kind: FailureKind, words: &str) {
+    /// Closes a connection to a source device, and fails its fetches with `kind` and the message `reason`.
+    fn drop_peer(&mut self, id: PeerId, kind: FailureKind, reason: &str) {
         let lost = self.fetches.remove(id);
         self.actions.push_back(HostAction::ClosePeer { peer: id });
-        self.refuse_fetches(lost, kind, words);
+        self.refuse_fetches(lost, kind, reason);
     }
 
-    fn refuse_fetches(&mut self, fetches: Vec<Pending>, kind: FailureKind, words: &str) {
+    fn refuse_fetches(&mut self, fetches: Vec<PendingFetch>, kind: FailureKind, reason: &str) {
         for pending in fetches {
-            let words = format!("from {}: {words}", pending.fetch.from.device());
-            self.fail(&pending.request, kind, words);
+            let reason = format!("from {}: {reason}", pending.fetch.from.device());
+            self.fail(&pending.request, kind, reason);
         }
     }
 
     /// Returns the earliest deadline of any fetch or source connection.
     pub(super) fn fetch_wake(&self) -> Option<Time> {
         let idle = self.config.limits.fetch_idle;
-        self.fetches.peers.values().map(|peer| peer.due(idle)).min()
+        self.fetches.peers.values().map(|peer| peer.next_deadline(idle)).min()
     }
 
     /// Fails the fetches that have timed out, and closes idle source connections.
@@ -443,31 +447,31 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .fetches
             .peers
             .iter()
-            .filter(|(_, peer)| peer.due(idle) <= now)
+            .filter(|(_, peer)| peer.next_deadline(idle) <= now)
             .map(|(id, _)| *id)
             .collect();
         for id in due {
             let peer = self.fetches.peers.get_mut(&id).expect("it was just listed");
             let overdue = peer.sent.values().any(|sent| sent.deadline <= now);
             match peer.stage {
-                Stage::Connecting { until } if until <= now => {
+                PeerState::Connecting { until } if until <= now => {
                     self.drop_peer(id, FailureKind::PeerUnreachable, "it did not answer in time");
                 }
-                Stage::Up if overdue => {
+                PeerState::Connected if overdue => {
                     self.drop_peer(id, FailureKind::PeerUnreachable, "it did not answer in time");
                 }
-                Stage::Up if peer.is_idle() => self.drop_peer(id, FailureKind::NotFetched, ""),
-                Stage::Connecting { .. } | Stage::Up => {
+                PeerState::Connected if peer.is_idle() => self.drop_peer(id, FailureKind::NotFetched, ""),
+                PeerState::Connecting { .. } | PeerState::Connected => {
                     // These fetches timed out in the local queue, which does not mean that the source is unreachable.
                     let count = peer.waiting.iter().take_while(|p| p.deadline <= now).count();
-                    let late: Vec<Pending> = peer.waiting.drain(..count).collect();
+                    let late: Vec<PendingFetch> = peer.waiting.drain(..count).collect();
                     peer.idle_since = now;
                     self.fetches.len -= late.len();
                     self.refuse_fetches(late, FailureKind::NotFetched, "too much is being fetched");
                 }
             }
         }
-        self.ask_peers();
+        self.send_peer_reads();
     }
 
     /// Discards the fetches requested on the closed connection `conn`.
@@ -477,30 +481,30 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Cancels the fetches for `volume` from connections other than `conn`, on which a seal has just arrived. They
     /// belong to a fenced holder, or to a connection that the holder has abandoned.
-    pub(super) fn give_up_fetches(&mut self, volume: VolumeId, conn: ConnId) {
+    pub(super) fn cancel_fetches(&mut self, volume: VolumeId, conn: ConnId) {
         if self.config.planted.is(Planted::FetchIgnoresGeneration) {
             return;
         }
         let taken = self
             .fetches
             .take(|request, _| request.holder.volume == volume && request.conn != conn);
-        self.refuse_given_up(taken);
+        self.refuse_cancelled(taken);
     }
 
     /// Cancels all fetches for `group`, because a new join makes them obsolete.
-    pub(super) fn give_up_fetches_of(&mut self, group: GroupId) {
+    pub(super) fn cancel_group_fetches(&mut self, group: GroupId) {
         let taken = self.fetches.take(|_, fetch| fetch.holder.group(fetch.group) == group);
-        self.refuse_given_up(taken);
+        self.refuse_cancelled(taken);
     }
 
-    fn refuse_given_up(&mut self, taken: Vec<Pending>) {
+    fn refuse_cancelled(&mut self, taken: Vec<PendingFetch>) {
         for pending in taken {
             let seen = self.rules.seen(pending.request.holder.volume);
             if seen > pending.request.holder.generation {
-                self.answer(&pending.request, Message::Failed(Failed::fenced(seen)));
+                self.respond(&pending.request, Message::Failed(Failed::fenced(seen)));
             } else {
-                let words = "its client has begun anew";
-                self.fail(&pending.request, FailureKind::NotFetched, words);
+                let reason = "its client has begun anew";
+                self.fail(&pending.request, FailureKind::NotFetched, reason);
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Data for a committed view (a snapshot) may come only from other members of the group. Once the replica is synced
 //! through the view's cut, the view is *frozen*: the only change allowed is the repair of damaged blocks.
 
-use cairn_proto::block::{Apply, BlockState};
+use cairn_proto::block::{ApplyMode, BlockState};
 use cairn_proto::ids::{GroupId, Layer, Version, VolumeId};
 use cairn_proto::message::{Copy, CopyHole, Failed, FailureKind, Fetch, Holder, ReplicaRole};
 use cairn_proto::planted::Planted;
@@ -16,9 +16,9 @@ use crate::store::StoreRequest;
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns the cut version of the newest frozen snapshot in the replica of `group`, or zero if there is none. A
     /// snapshot is frozen once the replica is synced through its cut.
-    pub fn frozen(&self, group: GroupId) -> Version {
+    pub fn frozen_cut(&self, group: GroupId) -> Version {
         let held = self.store.table(group.volume).unwrap_or_default();
-        held.table.cut_up_to(self.store.whole(group))
+        held.table.cut_up_to(self.store.synced_through(group))
     }
 
     pub(super) fn committed_cut(&self, volume: VolumeId, layer: Layer) -> Option<Version> {
@@ -33,7 +33,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Rejects data from the holder itself if `layer` is a committed snapshot. Every legitimate write below the
     /// snapshot's cut completed before the commit.
-    pub(super) fn check_open(&self, volume: VolumeId, layer: Layer) -> Result<(), Failed> {
+    pub(super) fn check_layer_writable(&self, volume: VolumeId, layer: Layer) -> Result<(), Failed> {
         match self.committed_cut(volume, layer) {
             None => Ok(()),
             Some(_) => Err(unauthorized(format!(
@@ -52,12 +52,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if is_of_origin && self.origin_use(request) == OriginUse::Flattens {
             return Ok(());
         }
-        self.check_open(copy.holder.volume, copy.layer)
+        self.check_layer_writable(copy.holder.volume, copy.layer)
     }
 
     /// Decides how a `CopyHole` request is applied. In a snapshot of a clone that is not being flattened, the hole must
     /// not hide the origin's data.
-    pub(super) fn apply_of_hole(&self, request: &Request, copy: &CopyHole) -> (BlockState, Apply) {
+    pub(super) fn hole_apply_mode(&self, request: &Request, copy: &CopyHole) -> (BlockState, ApplyMode) {
         let hides_origin = copy.state.version == Version::OF_ORIGIN
             && self.origin_use(request) == OriginUse::Reads
             && self.committed_cut(copy.holder.volume, copy.layer).is_some();
@@ -87,8 +87,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Whether to accept the holder's claim that the replica is synced through `mark`. The claim may only raise the
     /// current mark, and only on an in-sync member; a joining member determines its own.
-    pub(super) fn takes_mark(&self, group: GroupId, mark: Version) -> bool {
-        mark > self.store.whole(group)
+    pub(super) fn accepts_mark(&self, group: GroupId, mark: Version) -> bool {
+        mark > self.store.synced_through(group)
             && self
                 .store
                 .membership(group)
@@ -100,12 +100,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn guard_frozen(&self, work: &mut StoreRequest) {
         let is_frozen = |group: GroupId, layer| {
             self.committed_cut(group.volume, layer)
-                .is_some_and(|cut| cut <= self.store.whole(group).max(self.walks.marking(group)))
+                .is_some_and(|cut| cut <= self.store.synced_through(group).max(self.walks.marking(group)))
         };
         match work {
             StoreRequest::Copy {
                 group, layer, apply, ..
-            } if is_frozen(*group, *layer) => *apply = Apply::Mend,
+            } if is_frozen(*group, *layer) => *apply = ApplyMode::Repair,
             StoreRequest::CopyHole {
                 group,
                 layer,
@@ -114,7 +114,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 ..
             } if is_frozen(*group, *layer) && !self.config.planted.is(Planted::FrozenViewChanged) => {
                 (*block, *apply) = if block.version == Version::OF_ORIGIN {
-                    (*block, Apply::IfNewer)
+                    (*block, ApplyMode::IfNewer)
                 } else {
                     NO_CHANGE
                 };
@@ -125,7 +125,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 }
 
 /// Parameters that turn a `CopyHole` into a no-op: an absent block is never newer than the stored one.
-const NO_CHANGE: (BlockState, Apply) = (BlockState::ABSENT, Apply::IfNewer);
+const NO_CHANGE: (BlockState, ApplyMode) = (BlockState::ABSENT, ApplyMode::IfNewer);
 
 /// Rejects a block version from a generation later than the holder's. Such a version would fence every later holder
 /// (rule 5), and would fit no later snapshot cut.

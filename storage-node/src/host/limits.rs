@@ -140,7 +140,7 @@ impl Medium {
     }
 
     /// Returns the total cost of outstanding requests from which a guest counts as *loud* (a heavy user of the device).
-    pub(super) fn loud_cost(self) -> u64 {
+    pub(super) fn heavy_cost(self) -> u64 {
         self.cost(1) * self.depth_min() as u64 / 2
     }
 }

@@ -14,7 +14,7 @@ use cairn_proto::time::Time;
 
 use super::limits::LOAD_VOLUMES_MAX;
 use super::schedule::Permit;
-use super::{DeviceHost, MemoryStatus, ReplicaStore, Working};
+use super::{DeviceHost, InFlightRequest, MemoryStatus, ReplicaStore};
 use crate::store::api::StoreReply;
 
 /// Load counters accumulated since the last sample.
@@ -27,7 +27,7 @@ pub(super) struct Load {
     service: [Latencies; 2],
     queue_us: u64,
     /// Sum, over the sampled reads and writes, of the cost of the work in flight in the store when each completed.
-    company: u64,
+    concurrent_cost: u64,
     /// Total request cost per traffic class. `guests` has the same per volume.
     classes: [u64; 3],
     guests: Map<VolumeId, u64>,
@@ -45,7 +45,14 @@ impl Load {
 
     /// Records a request that the store has completed. `work` is the cost of the requests in flight in the store.
     #[inline]
-    pub(super) fn ended(&mut self, now: Time, working: &Working, permit: &Permit, reply: &StoreReply, work: u64) {
+    pub(super) fn record_completion(
+        &mut self,
+        now: Time,
+        working: &InFlightRequest,
+        permit: &Permit,
+        reply: &StoreReply,
+        work: u64,
+    ) {
         let (volume, class) = permit.key;
         let (volume, arrived) = working
             .request
@@ -67,7 +74,7 @@ impl Load {
         };
         self.service[kind].record(service_us, permit.size.bytes);
         self.queue_us += u64::from(stay_us.saturating_sub(service_us));
-        self.company += work;
+        self.concurrent_cost += work;
     }
 }
 
@@ -110,7 +117,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             index_miss_percent: percent(misses, hits + misses),
             index_full: memory.used_bytes >= memory.limit_bytes / 4 * 3,
             backlog: mean(load.cost_us, u64::from(span_us) * medium.cost(1)),
-            pressure_percent: 100 + mean(load.company * 100, operations * medium.doubling_cost()),
+            pressure_percent: 100 + mean(load.concurrent_cost * 100, operations * medium.doubling_cost()),
             cpu: None,
         }
     }

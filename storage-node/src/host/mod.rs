@@ -30,26 +30,26 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use api::{
-    CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, MemoryStatus, PeerId, Remote,
+    CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, MemoryStatus, PeerId, RemotePeer,
 };
-use background::{Background, Chore};
 pub use background::{BackgroundConfig, ScrubStatus};
+use background::{BackgroundScheduler, BackgroundTask};
 use cairn_proto::collections::Map;
 use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::marks::Walk;
+use cairn_proto::marks::DigestRange;
 use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
 use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::TableStamp;
-use compact_read::FoundOnce;
+use compact_read::FragmentedRanges;
 use fetch::Fetches;
 use limits::{SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
 pub use policy::Policy;
 use schedule::{Job, Permit, Scheduler};
-use seals::Seals;
+use seals::PendingSeals;
 use session::Connection;
 pub use session::Peer;
 pub use store::{Membership, ReplicaStore};
@@ -72,7 +72,7 @@ struct Request {
     holder: Holder,
     /// Target of the read, if the request comes from a reader that does not hold the volume (a snapshot reader or a
     /// probe).
-    reads: Option<readers::Reads>,
+    read_target: Option<readers::ReadTarget>,
     /// Size of the request's data payload in bytes.
     bytes: u64,
     /// Time at which the request arrived.
@@ -80,7 +80,7 @@ struct Request {
 }
 
 /// A store request that is waiting in the scheduler's queues.
-struct Queued {
+struct QueuedRequest {
     /// The client request to respond to, or `None` for the host's own work.
     request: Option<Request>,
     task: Task,
@@ -117,13 +117,13 @@ enum Task {
         range: BlockRange,
     },
     Collect,
-    Walk(GroupId, Walk),
-    Chore(Chore),
+    Walk(GroupId, DigestRange),
+    Background(BackgroundTask),
 }
 
 /// A request in flight in the store.
 #[derive(Clone, Copy, Debug)]
-struct Working {
+struct InFlightRequest {
     /// The client request to respond to, or `None` for the host's own work.
     request: Option<Request>,
     task: Task,
@@ -167,20 +167,20 @@ pub struct DeviceHost<S = Store> {
     store: S,
     rules: ReplicaRules,
     connections: BTreeMap<ConnId, Connection>,
-    keys: access::Keys,
+    keys: access::TrustCache,
     cards: recovery::Cards,
-    seals: Seals,
-    tables: views::Tables,
+    seals: PendingSeals,
+    tables: views::PendingTables,
     walks: walks::Walks,
-    queues: Scheduler<Queued>,
+    queues: Scheduler<QueuedRequest>,
     load: Box<load::Load>,
     fetches: Fetches,
-    working: Map<Ticket, Working>,
-    background: Background,
-    found_once: FoundOnce,
+    in_flight: Map<Ticket, InFlightRequest>,
+    background: BackgroundScheduler,
+    fragmented: FragmentedRanges,
     policy: Policy,
     /// Highest stable watermark that a holder has reported for each group.
-    stables: BTreeMap<GroupId, Version>,
+    stable_watermarks: BTreeMap<GroupId, Version>,
     actions: VecDeque<HostAction>,
     next_ticket: u64,
     next_sweep: Time,
@@ -195,25 +195,25 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub fn new(now: Time, config: HostConfig, store: S) -> DeviceHost<S> {
         let mut rules = ReplicaRules::new(now, config.limits.read_grant, store.seals());
         rules.plant(config.planted);
-        let background = Background::new(now, config.background, store.scrub_state());
+        let background = BackgroundScheduler::new(now, config.background, store.scrub_state());
         DeviceHost {
             background,
             queues: Scheduler::new(now, &config.limits),
             load: Box::new(load::Load::new(now)),
             cards: recovery::Cards::new(&config, &store),
-            found_once: FoundOnce::default(),
+            fragmented: FragmentedRanges::default(),
             policy: Policy::default(),
-            stables: store.stables().collect(),
+            stable_watermarks: store.stable_watermarks().collect(),
             config,
             store,
             rules,
             connections: BTreeMap::new(),
-            keys: access::Keys::default(),
-            seals: Seals::default(),
-            tables: views::Tables::default(),
+            keys: access::TrustCache::default(),
+            seals: PendingSeals::default(),
+            tables: views::PendingTables::default(),
             walks: walks::Walks::default(),
             fetches: Fetches::default(),
-            working: Map::default(),
+            in_flight: Map::default(),
             actions: VecDeque::new(),
             next_ticket: 0,
             next_sweep: now,
@@ -226,21 +226,21 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub fn handle(&mut self, now: Time, event: HostEvent) {
         self.now = now;
         match event {
-            HostEvent::Connected { conn, remote } => self.connected(conn, remote),
+            HostEvent::Connected { conn, remote } => self.handle_connected(conn, remote),
             HostEvent::Revoked(keys) => self.revoke(keys),
-            HostEvent::KeepRevoked(list) => self.keep_revoked(&list),
-            HostEvent::Roots(roots) => self.take_roots(roots),
-            HostEvent::Frame { conn, envelope } => self.frame(conn, envelope),
+            HostEvent::StoreRevoked(list) => self.store_revoked(&list),
+            HostEvent::Roots(roots) => self.set_roots(roots),
+            HostEvent::Frame { conn, envelope } => self.handle_frame(conn, envelope),
             HostEvent::BadFrame { conn, error } => self.close(conn, CloseReason::BadFrame(error)),
             HostEvent::Disconnected { conn } => self.forget(conn),
             HostEvent::PeerConnected { peer } => self.peer_connected(peer),
-            HostEvent::PeerFrame { peer, envelope } => self.peer_frame(peer, envelope),
-            HostEvent::PeerEnded { peer } => self.peer_ended(peer),
+            HostEvent::PeerFrame { peer, envelope } => self.handle_peer_frame(peer, envelope),
+            HostEvent::PeerDisconnected { peer } => self.handle_peer_disconnect(peer),
             HostEvent::Disk(done) => self.store.disk_done(now, done),
             HostEvent::Drop { replicas } => self.drop_replicas(replicas),
             HostEvent::Background(config) => self.background.reconfigure(now, config),
-            HostEvent::Incarnation(card) => drop(self.hear_of(card)),
-            HostEvent::Scrub => self.background.want_scrub(now),
+            HostEvent::Incarnation(card) => drop(self.adopt_card(card)),
+            HostEvent::Scrub => self.background.request_scrub(now),
         }
     }
 
@@ -251,7 +251,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.store.handle_timeout(now);
         }
         for volume in self.seals.due(now) {
-            self.try_open(volume);
+            self.complete_ready_seals(volume);
         }
         if self.fetch_wake().is_some_and(|at| at <= now) {
             self.fetch_timeout();
@@ -260,7 +260,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.sweep();
         }
         if self.damage_wake().is_some_and(|at| at <= now) {
-            self.tell_damage();
+            self.notify_damage();
         }
     }
 
@@ -274,7 +274,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.pump();
             match self.store.poll_action() {
                 Some(StoreAction::Disk(op)) => return Some(HostAction::Disk(op)),
-                Some(StoreAction::Reply(ticket, reply)) => self.store_replied(ticket, reply),
+                Some(StoreAction::Reply(ticket, reply)) => self.handle_store_reply(ticket, reply),
                 None => return self.actions.pop_front(),
             }
         }
@@ -286,10 +286,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let sweep = (!self.connections.is_empty()).then_some(self.next_sweep);
         earliest([
             self.store.poll_timeout(),
-            self.seals.wake(),
-            self.queues.wake(self.now),
+            self.seals.next_wake(),
+            self.queues.next_wake(self.now),
             sweep,
-            self.background.wake(),
+            self.background.next_wake(),
             self.damage_wake(),
             self.fetch_wake(),
         ])
@@ -310,7 +310,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Returns the number of client requests that are awaiting a response.
     pub fn requests(&self) -> usize {
-        self.queues.len() + self.working.len() + self.seals.len() + self.tables.len() - self.background.chores()
+        self.queues.len() + self.in_flight.len() + self.seals.len() + self.tables.len()
+            - self.background.steps_in_flight()
     }
 
     /// Returns the device's current status, for heartbeats and metrics.
@@ -328,22 +329,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .iter()
                 .map(|held| held.group)
                 .max()
-                .map(|group| self.found_group(group)),
+                .map(|group| self.group_evidence(group)),
             peers,
             unauthenticated_peers: self.connections.len() - peers,
             requests: self.requests(),
             queued: self.queues.len(),
             fetching: self.fetches.len(),
-            fetching_bytes: self.fetches.reading(),
+            fetching_bytes: self.fetches.bytes_in_flight(),
             fetch_peers: self.fetches.peers(),
             fetched_bytes: self.fetches.fetched(),
-            held: self.held(),
+            held: self.live_attachments(),
             damaged_volumes: self.damaged_volumes(),
             memory: self.store.memory(),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
                 damaged_blocks: self.store.damaged_blocks(),
-                mended_blocks: self.store.mended_blocks(),
+                repaired_blocks: self.store.repaired_blocks(),
                 ..self.background.status(self.now)
             },
         }
@@ -384,11 +385,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         &self.store
     }
 
-    fn connected(&mut self, conn: ConnId, remote: Option<Remote>) {
+    fn handle_connected(&mut self, conn: ConnId, remote: Option<RemotePeer>) {
         self.limit_key(remote.map(|remote| remote.key), limits::CONNECTIONS_PER_KEY_MAX);
-        self.make_room(remote.map(|remote| remote.address));
+        self.evict_for_connection(remote.map(|remote| remote.address));
         if self.connections.len() >= self.config.limits.connections {
-            self.limit_key(self.greediest_key(), limits::CONNECTIONS_PER_KEY_KEPT + 1);
+            self.limit_key(self.key_with_most_connections(), limits::CONNECTIONS_PER_KEY_KEPT + 1);
         }
         let full = self.connections.len() >= self.config.limits.connections;
         if self.connections.is_empty() {
@@ -404,7 +405,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Returns the peer key that has the most connections.
-    fn greediest_key(&self) -> Option<Fingerprint> {
+    fn key_with_most_connections(&self) -> Option<Fingerprint> {
         let mut counts = BTreeMap::<Fingerprint, usize>::new();
         for remote in self.connections.values().filter_map(|it| it.remote) {
             *counts.entry(remote.key).or_default() += 1;
@@ -420,7 +421,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .connections
             .iter()
             .filter(|(_, it)| it.remote.is_some_and(|other| other.key == key));
-        let own: Vec<(Time, ConnId)> = own.map(|(conn, it)| (it.heard, *conn)).collect();
+        let own: Vec<(Time, ConnId)> = own.map(|(conn, it)| (it.last_frame_at, *conn)).collect();
         if let Some((_, conn)) = own.iter().min().filter(|_| own.len() >= limit) {
             self.close(*conn, CloseReason::TooMany(own.len()));
         }
@@ -428,7 +429,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Makes space for a new connection from `origin`. If a connection limit is reached, closes the longest-idle
     /// connection that has presented no capability, so that idle connections cannot lock a guest out of its volume.
-    fn make_room(&mut self, origin: Option<IpAddr>) {
+    fn evict_for_connection(&mut self, origin: Option<IpAddr>) {
         let limits = &self.config.limits;
         let unauthenticated_peers = self
             .connections
@@ -445,9 +446,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         } else {
             return;
         };
-        let silent = among.iter().min_by_key(|(conn, connection)| (connection.heard, **conn));
-        if let Some(conn) = silent.map(|(conn, _)| **conn) {
-            self.close(conn, CloseReason::Displaced);
+        let idlest = among
+            .iter()
+            .min_by_key(|(conn, connection)| (connection.last_frame_at, **conn));
+        if let Some(conn) = idlest.map(|(conn, _)| **conn) {
+            self.close(conn, CloseReason::Evicted);
         }
     }
 
@@ -479,7 +482,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let holders = self.connections.values().flat_map(Connection::holds);
         self.queues.sweep(holders.map(|holder| holder.volume));
         let late = |since: Time, timeout: Duration| now.saturating_since(since) >= timeout;
-        let silent: Vec<_> = self
+        let idlest: Vec<_> = self
             .connections
             .iter()
             .filter_map(|(conn, connection)| {
@@ -489,36 +492,36 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 } else {
                     let reason = CloseReason::Idle(limits.idle_timeout);
                     // A volume's holder is exempt from the idle timeout, because its guest may simply be idle.
-                    let has_use = connection.requests > 0 || (connection.is_guest() && !connection.is_bare());
-                    (!has_use && late(connection.heard, limits.idle_timeout)).then_some((*conn, reason))
+                    let has_use = connection.requests > 0 || (connection.is_guest() && !connection.has_no_capability());
+                    (!has_use && late(connection.last_frame_at, limits.idle_timeout)).then_some((*conn, reason))
                 }
             })
             .collect();
-        for (conn, reason) in silent {
+        for (conn, reason) in idlest {
             self.close(conn, reason);
         }
     }
 
-    fn frame(&mut self, conn: ConnId, envelope: Envelope) {
+    fn handle_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let now = self.now;
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
         };
-        connection.heard = now;
+        connection.last_frame_at = now;
         match (&envelope.message, connection.peer.is_some()) {
-            (Message::Hello(_), false) => self.hello(conn, envelope),
+            (Message::Hello(_), false) => self.handle_hello(conn, envelope),
             (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second hello")),
             (_, false) => self.close(conn, CloseReason::Unexpected("a message before its hello")),
-            (Message::Incarnation(shown), true) => self.card_shown(conn, (*shown.card).clone()),
+            (Message::Incarnation(shown), true) => self.handle_client_card(conn, (*shown.card).clone()),
             (message, true) if !message.is_request() => {
                 let name = message.name();
                 self.close(conn, CloseReason::Unexpected(name));
             }
-            (_, true) => self.request(conn, envelope),
+            (_, true) => self.handle_request(conn, envelope),
         }
     }
 
-    fn request(&mut self, conn: ConnId, envelope: Envelope) {
+    fn handle_request(&mut self, conn: ConnId, envelope: Envelope) {
         let bytes = match &envelope.message {
             Message::Write(write) => match &write.data {
                 cairn_proto::message::WriteData::Data { bytes, .. } => bytes.len() as u64,
@@ -541,7 +544,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             flags: envelope.flags,
             trace_id: envelope.trace_id,
             holder: holder_of(&envelope.message),
-            reads: None,
+            read_target: None,
             bytes,
             arrived: self.now,
         };
@@ -553,11 +556,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             if connection.refused > limits.requests_in_flight || matches!(envelope.message, Message::Views(_)) {
                 return self.close(conn, CloseReason::Flood);
             }
-            let words = format!(
+            let message = format!(
                 "more than {} requests or {} bytes in flight on one connection: wait for answers first",
                 limits.requests_in_flight, limits.request_bytes_in_flight
             );
-            return self.fail(&request, FailureKind::TooManyInFlight, words);
+            return self.fail(&request, FailureKind::TooManyInFlight, message);
         }
         connection.refused = 0;
         self.dispatch_in_order(&request, envelope.message);
@@ -565,7 +568,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn dispatch(&mut self, request: &Request, message: Message) {
         match message {
-            Message::Ping(_) => self.answer(request, Message::Pong(Empty)),
+            Message::Ping(_) => self.respond(request, Message::Pong(Empty)),
             Message::Seal(seal) => self.seal(request, &seal),
             Message::Describe(describe) => self.describe(request, &describe),
             Message::Join(join) => self.join(request, &join),
@@ -577,7 +580,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Message::Read(read) => self.read(request, &read),
             Message::Collect(collect) => self.collect(request, &collect),
             Message::Fetch(fetch) => self.fetch(request, fetch),
-            Message::Views(views) => self.views(request, views),
+            Message::Views(views) => self.handle_views(request, views),
             Message::ReadSnapshot(read) => self.read_snapshot(request, &read),
             Message::CollectSnapshot(collect) => self.collect_snapshot(request, &collect),
             other => unreachable!("{} is no request", other.name()),
@@ -586,7 +589,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Sends the response to a request, with a read grant if its holder is entitled to one. Does nothing if the
     /// connection is closed.
-    fn answer(&mut self, request: &Request, message: Message) {
+    fn respond(&mut self, request: &Request, message: Message) {
         let Some(connection) = self.connections.get_mut(&request.conn) else {
             return;
         };
@@ -609,8 +612,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.actions.push_back(HostAction::Send { conn, envelope });
     }
 
-    fn fail(&mut self, request: &Request, kind: FailureKind, words: impl Into<String>) {
-        self.answer(request, Message::Failed(Failed::new(kind, words)));
+    fn fail(&mut self, request: &Request, kind: FailureKind, message: impl Into<String>) {
+        self.respond(request, Message::Failed(Failed::new(kind, message)));
     }
 
     /// Submits queued requests and due background work to the store, as far as the scheduler allows.
@@ -618,13 +621,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.advance_barriers();
         let is_quiet = self.queues.len() == 0;
         self.background.note_clearing_wanted(self.store.wants_regions_cleared());
-        while let Some((chore, work)) = self.background.poll(self.now, is_quiet) {
-            let queued = Queued {
+        while let Some((kind, work)) = self.background.poll(self.now, is_quiet) {
+            let queued = QueuedRequest {
                 request: None,
-                task: Task::Chore(chore),
+                task: Task::Background(kind),
                 work,
             };
-            let key = (background::queue_of(chore), Class::Scrub);
+            let key = (background::queue_of(kind), Class::Scrub);
             self.queues.push(key, SCRUB_STEP_BLOCKS, queued);
         }
         loop {
@@ -634,14 +637,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 connections.get(&request.conn).is_some_and(|it| it.congested)
                     || tables.holds_readers(request.holder.volume)
             };
-            let is_blocked = |queued: &Queued| match queued.task {
+            let is_blocked = |queued: &QueuedRequest| match queued.task {
                 Task::Walk(group, _) => tables.holds_readers(group.volume),
                 _ => queued.request.as_ref().is_some_and(must_wait),
             };
             let Some((mut queued, permit)) = self.queues.next(self.now, is_blocked) else {
                 return;
             };
-            self.name_head(&mut queued);
+            self.resolve_head(&mut queued);
             self.guard_frozen(&mut queued.work);
             let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
             self.background.note_request(self.now, is_guest, queued.is_write());
@@ -653,16 +656,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         if let Some(request) = request.filter(|_| task.changes_the_volume()) {
-            self.rules.accepted(request.holder);
+            self.rules.begin_request(request.holder);
         }
         let since = self.now;
-        let working = Working {
+        let working = InFlightRequest {
             request,
             task,
             since,
             permit,
         };
-        self.working.insert(ticket, working);
+        self.in_flight.insert(ticket, working);
         if let Some(request) = request {
             self.store.note_class(ticket, request.class);
         }
@@ -671,11 +674,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-impl Job for Queued {
+impl Job for QueuedRequest {
     fn bytes(&self) -> u64 {
         match self.task {
             Task::Read { range, .. } => range.bytes() as u64,
-            Task::Chore(_) => u64::from(SCRUB_STEP_BLOCKS) * cairn_proto::limits::BLOCK_BYTES as u64,
+            Task::Background(_) => u64::from(SCRUB_STEP_BLOCKS) * cairn_proto::limits::BLOCK_BYTES as u64,
             _ => match &self.work {
                 // Use the store request's size, since fetched data did not arrive with the client's request.
                 StoreRequest::Copy { bytes, .. } => bytes.len() as u64,
@@ -710,7 +713,7 @@ impl Task {
             | Task::Read { .. }
             | Task::Collect
             | Task::Walk(..)
-            | Task::Chore(_) => false,
+            | Task::Background(_) => false,
         }
     }
 }

@@ -9,13 +9,13 @@ use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
 use super::data::collect_cost;
-use super::views::other_table;
-use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
+use super::views::table_mismatch;
+use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::StoreRequest;
 
 /// The view that a reader other than the volume's holder wants to read.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Reads {
+pub(super) enum ReadTarget {
     /// The volume's head (its writable view) at the time the request is submitted to the store.
     Head,
     Snapshot(Snapshot),
@@ -38,22 +38,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn read_head(&mut self, request: &Request, read: &Read) {
         let group = read.holder.group(read.group);
         if read.layer != Layer::HEAD && self.head(group.volume) < read.layer {
-            let words = format!("the device has not heard of layer {} yet: ask again", read.layer);
-            return self.answer(request, Message::Failed(other_table(words)));
+            let message = format!("the device has not heard of layer {} yet: ask again", read.layer);
+            return self.respond(request, Message::Failed(table_mismatch(message)));
         }
-        let (task, work) = shown_read(group, Layer::HEAD, read.range);
-        self.enqueue_reader(request, Reads::Head, read.range.count(), task, work);
+        let (task, work) = view_read(group, Layer::HEAD, read.range);
+        self.enqueue_reader(request, ReadTarget::Head, read.range.count(), task, work);
     }
 
     /// Resolves `Layer::HEAD` in a probe's read to the current head layer, as the read is dequeued.
-    pub(super) fn name_head(&self, queued: &mut Queued) {
+    pub(super) fn resolve_head(&self, queued: &mut QueuedRequest) {
         if let Task::Read {
             group,
             layer: Layer::HEAD,
             range,
         } = queued.task
         {
-            (queued.task, queued.work) = shown_read(group, self.head(group.volume), range);
+            (queued.task, queued.work) = view_read(group, self.head(group.volume), range);
         }
     }
 
@@ -70,7 +70,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             ..
         } = *read;
         if let Some(reads) = self.admit_reader(request, &read.capability, Snapshot { group, layer, cut }) {
-            let (task, work) = shown_read(request.holder.group(group), layer, range);
+            let (task, work) = view_read(request.holder.group(group), layer, range);
             self.enqueue_reader(request, reads, range.count(), task, work);
         }
     }
@@ -100,13 +100,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Authorizes a snapshot read, and checks that the replica has the complete snapshot. On failure, sends the error
     /// response and returns `None`.
-    fn admit_reader(&mut self, request: &Request, shown: &Capability, snapshot: Snapshot) -> Option<Reads> {
-        let checked = self.judge_reader(request.conn, shown, snapshot.layer);
-        if let Err(failed) = checked.and_then(|()| self.check_whole(shown.volume, snapshot)) {
-            self.answer(request, Message::Failed(failed));
+    fn admit_reader(&mut self, request: &Request, shown: &Capability, snapshot: Snapshot) -> Option<ReadTarget> {
+        let checked = self.verify_read_access(request.conn, shown, snapshot.layer);
+        if let Err(failed) = checked.and_then(|()| self.check_synced(shown.volume, snapshot)) {
+            self.respond(request, Message::Failed(failed));
             return None;
         }
-        Some(Reads::Snapshot(snapshot))
+        Some(ReadTarget::Snapshot(snapshot))
     }
 
     /// Checks that the replica is synced through the cut that the reader expects for the snapshot. Checking against the
@@ -116,7 +116,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     ///    away.
     /// 2. The attempt is abandoned, `v` is written, and the next attempt closes layer 0 again.
     /// 3. By its own table the device has the complete snapshot, and responds without `v`.
-    pub(super) fn check_whole(&self, volume: VolumeId, snapshot: Snapshot) -> Result<(), Failed> {
+    pub(super) fn check_synced(&self, volume: VolumeId, snapshot: Snapshot) -> Result<(), Failed> {
         let Snapshot {
             group: index,
             layer,
@@ -127,27 +127,27 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter(|table| table.head() != layer)
             .and_then(|table| Some(table.view(layer)?.cut));
         let own = own.filter(|own| *own == cut || self.config.planted.is(Planted::ReadWithoutCut));
-        if own.is_some_and(|own| own <= self.store.whole(GroupId { volume, index })) {
+        if own.is_some_and(|own| own <= self.store.synced_through(GroupId { volume, index })) {
             return Ok(());
         }
-        let words =
+        let message =
             format!("this replica of volume {volume} may lack blocks of layer {layer} up to {cut}: ask another one");
-        Err(Failed::new(FailureKind::NotWhole, words))
+        Err(Failed::new(FailureKind::NotWhole, message))
     }
 
     /// Enqueues a reader's request in a queue private to its connection, under an id that no volume has. A reader that
     /// does not read its responses therefore blocks no other client.
-    fn enqueue_reader(&mut self, request: &Request, reads: Reads, cost: u32, task: Task, work: StoreRequest) {
+    fn enqueue_reader(&mut self, request: &Request, reads: ReadTarget, cost: u32, task: Task, work: StoreRequest) {
         let key = (VolumeId(u64::MAX - request.conn.0), request.class);
         let request = Some(Request {
-            reads: Some(reads),
+            read_target: Some(reads),
             ..*request
         });
-        self.queues.push(key, cost, Queued { request, task, work });
+        self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 }
 
-fn shown_read(group: GroupId, layer: Layer, range: BlockRange) -> (Task, StoreRequest) {
+fn view_read(group: GroupId, layer: Layer, range: BlockRange) -> (Task, StoreRequest) {
     (
         Task::Read { group, layer, range },
         StoreRequest::Read {

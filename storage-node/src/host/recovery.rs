@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cairn_proto::capability::Capability;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterIncarnation, Correlation, GroupId, VolumeId};
 use cairn_proto::incarnation::{INCARNATION_CARD_BYTES_MAX, IncarnationCard};
 use cairn_proto::limits::DESCRIPTOR_BYTES_MAX;
@@ -15,11 +14,12 @@ use cairn_proto::message::{Describe, Empty, Envelope, Failed, FailureKind, Messa
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::revoked;
+use cairn_proto::volume_report::VolumeReport;
 
 use super::access::{Access, unauthorized};
 use super::{CloseReason, ConnId, DeviceHost, HostAction, HostConfig, ReplicaStore, Request, Task};
 use crate::store::limits::NOTE_BYTES_MAX;
-use crate::store::{Note, StoreReply, StoreRequest, Subject, Ticket};
+use crate::store::{Note, NoteSubject, StoreReply, StoreRequest, Ticket};
 
 const _: () = assert!(revoked::PAGE_BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
@@ -29,9 +29,9 @@ const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR
 pub(super) struct Cards {
     /// Card of the highest known incarnation. Older incarnations are rejected as soon as it is set, even before it is
     /// durable.
-    heard: Option<IncarnationCard>,
-    /// Ticket of the first store request submitted after the incarnation in `heard` was learned.
-    heard_at: Ticket,
+    highest: Option<IncarnationCard>,
+    /// Ticket of the first store request submitted after the incarnation in `highest` was learned.
+    highest_since: Ticket,
     /// The card that the store is currently writing. Only one write is in flight at a time, so cards cannot be
     /// reordered.
     storing: Option<IncarnationCard>,
@@ -43,12 +43,12 @@ impl Cards {
     /// have signed any incarnation number.
     pub(super) fn new(config: &HostConfig, store: &impl ReplicaStore) -> Cards {
         let stored = store
-            .note(Subject::Cluster)
+            .note(NoteSubject::Cluster)
             .and_then(|note| note.read(IncarnationCard::decode));
         let durable = stored.filter(|card| card.is_valid(&config.roots, config.cluster));
         Cards {
-            heard: durable.clone(),
-            heard_at: Ticket(0),
+            highest: durable.clone(),
+            highest_since: Ticket(0),
             storing: None,
             durable,
         }
@@ -59,7 +59,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns the highest cluster incarnation known to the device, or zero if none is known.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.cards
-            .heard
+            .highest
             .as_ref()
             .map(IncarnationCard::incarnation)
             .unwrap_or_default()
@@ -69,7 +69,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     ///
     /// Returns `None` until that incarnation is durable here and the store has completed all changes accepted before
     /// it. This ensures that no older incarnation can add to the list later.
-    pub fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
+    pub fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
         let cards = &self.cards;
         let is_listed = |task: Task| {
             matches!(
@@ -78,11 +78,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             )
         };
         let is_changing = self
-            .working
+            .in_flight
             .iter()
-            .any(|(ticket, it)| *ticket < cards.heard_at && is_listed(it.task));
+            .any(|(ticket, it)| *ticket < cards.highest_since && is_listed(it.task));
         if self.incarnation() != incarnation
-            || cards.durable != cards.heard
+            || cards.durable != cards.highest
             || is_changing
             || self.tables.are_changing()
         {
@@ -90,7 +90,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let mut volumes = BTreeMap::new();
         for GroupId { volume, index } in self.inventory().into_iter().map(|held| held.group) {
-            let found = volumes.entry(volume).or_insert_with(|| self.found_volume(volume));
+            let found = volumes.entry(volume).or_insert_with(|| self.volume_evidence(volume));
             let config = self.stored_config(GroupId { volume, index });
             found.groups.extend(config.map(|config| (index, config)));
         }
@@ -100,18 +100,18 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns the signed pages of revoked keys stored on the device (rule M9).
     pub fn revoked_pages(&self) -> Vec<Bytes> {
         (0..revoked::PAGES_MAX)
-            .filter_map(|page| Some(self.store.note(Subject::Revoked(page))?.bytes))
+            .filter_map(|page| Some(self.store.note(NoteSubject::Revoked(page))?.bytes))
             .collect()
     }
 
     /// Stores the first page of `list` that differs from the stored one. Every heartbeat delivers the list again, which
     /// stores the remaining pages and retries failures.
-    pub(super) fn keep_revoked(&mut self, list: &revoked::RevokedPages) {
+    pub(super) fn store_revoked(&mut self, list: &revoked::RevokedPages) {
         let incarnation = list.incarnation;
         let revision = list.revision;
         let due = (0..revoked::PAGES_MAX).find_map(|page| {
             // An empty note deletes a page that a root replacement has made obsolete.
-            let subject = Subject::Revoked(page);
+            let subject = NoteSubject::Revoked(page);
             let bytes = list.pages.get(usize::from(page)).cloned().unwrap_or_default();
             let note = Note {
                 incarnation,
@@ -123,15 +123,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
         });
         if let Some((subject, note)) = due
             && incarnation == self.incarnation()
-            && !self.working.values().any(|it| matches!(it.task, Task::Revoked))
+            && !self.in_flight.values().any(|it| matches!(it.task, Task::Revoked))
         {
-            self.submit(None, Task::Revoked, None, StoreRequest::KeepNote { subject, note });
+            self.submit(None, Task::Revoked, None, StoreRequest::PutNote { subject, note });
         }
     }
 
     /// Returns the minimal signed evidence that the volume of `group` exists.
-    pub(super) fn found_group(&self, group: GroupId) -> FoundVolume {
-        FoundVolume {
+    pub(super) fn group_evidence(&self, group: GroupId) -> VolumeReport {
+        VolumeReport {
             volume: group.volume,
             sealed: self.rules.seen(group.volume),
             descriptor: None,
@@ -140,9 +140,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    fn found_volume(&self, volume: VolumeId) -> FoundVolume {
-        let note = self.store.note(Subject::Volume(volume));
-        FoundVolume {
+    fn volume_evidence(&self, volume: VolumeId) -> VolumeReport {
+        let note = self.store.note(NoteSubject::Volume(volume));
+        VolumeReport {
             volume,
             sealed: self.rules.seen(volume),
             descriptor: note.and_then(|note| note.read(Descriptor::decode)),
@@ -153,17 +153,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Adopts and persists `card` if its cluster incarnation is higher, and notifies the clients (rule 60). Returns
     /// `false` if the card's signature is invalid.
-    pub(super) fn hear_of(&mut self, card: IncarnationCard) -> bool {
+    pub(super) fn adopt_card(&mut self, card: IncarnationCard) -> bool {
         if card.incarnation() > self.incarnation() {
             if !card.is_valid(&self.config.roots, self.config.cluster) {
                 return false;
             }
-            (self.cards.heard, self.cards.heard_at) = (Some(card), Ticket(self.next_ticket));
+            (self.cards.highest, self.cards.highest_since) = (Some(card), Ticket(self.next_ticket));
             for conn in self.connections.keys().copied().collect::<Vec<_>>() {
-                self.tell_incarnation(conn);
+                self.send_incarnation(conn);
             }
-        } else if card.replaces(self.cards.heard.as_ref(), &self.config.roots, self.config.cluster) {
-            self.cards.heard = Some(card);
+        } else if card.replaces(self.cards.highest.as_ref(), &self.config.roots, self.config.cluster) {
+            self.cards.highest = Some(card);
         }
         self.store_card();
         true
@@ -171,8 +171,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn store_card(&mut self) {
         let cards = &mut self.cards;
-        let is_due = cards.storing.is_none() && cards.heard != cards.durable;
-        let Some(card) = cards.heard.as_ref().filter(|_| is_due) else {
+        let is_due = cards.storing.is_none() && cards.highest != cards.durable;
+        let Some(card) = cards.highest.as_ref().filter(|_| is_due) else {
             return;
         };
         let note = Note {
@@ -180,8 +180,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             ..Note::default()
         };
         cards.storing = Some(card.clone());
-        let subject = Subject::Cluster;
-        self.submit(None, Task::Card, None, StoreRequest::KeepNote { subject, note });
+        let subject = NoteSubject::Cluster;
+        self.submit(None, Task::Card, None, StoreRequest::PutNote { subject, note });
     }
 
     /// Handles the store's reply to writing an incarnation card. After a failure, the write is retried when the card is
@@ -195,24 +195,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Handles an incarnation card sent by a client, and closes the connection if the card is forged.
-    pub(super) fn card_shown(&mut self, conn: ConnId, card: IncarnationCard) {
-        self.peer_knows(conn, card.incarnation());
-        if !self.hear_of(card) {
+    pub(super) fn handle_client_card(&mut self, conn: ConnId, card: IncarnationCard) {
+        self.note_peer_incarnation(conn, card.incarnation());
+        if !self.adopt_card(card) {
             self.close(conn, CloseReason::Unexpected("a forged incarnation"));
         }
     }
 
-    fn peer_knows(&mut self, conn: ConnId, incarnation: ClusterIncarnation) {
+    fn note_peer_incarnation(&mut self, conn: ConnId, incarnation: ClusterIncarnation) {
         if let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.is_guest()) {
             connection.incarnation = connection.incarnation.max(Some(incarnation));
-            self.tell_incarnation(conn);
+            self.send_incarnation(conn);
         }
     }
 
     /// Sends the current incarnation card to a client that is known to have an older incarnation.
-    fn tell_incarnation(&mut self, conn: ConnId) {
+    fn send_incarnation(&mut self, conn: ConnId) {
         let known = self.connections.get_mut(&conn).and_then(|it| it.incarnation.as_mut());
-        if let (Some(known), Some(card)) = (known, &self.cards.heard)
+        if let (Some(known), Some(card)) = (known, &self.cards.highest)
             && *known < card.incarnation()
         {
             *known = card.incarnation();
@@ -223,7 +223,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Rejects a new generation if it was granted by metadata servers that a recovery has replaced (rule 62).
     pub(super) fn check_generation(&mut self, conn: ConnId, shown: &Capability) -> Result<(), Failed> {
-        self.peer_knows(conn, shown.incarnation);
+        self.note_peer_incarnation(conn, shown.incarnation);
         if shown.generation <= self.rules.seen(shown.volume) || self.config.planted.is(Planted::OldCapabilityTaken) {
             return Ok(());
         }
@@ -232,7 +232,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Rejects a new configuration, descriptor or table if its cluster incarnation `of` has been replaced by a recovery
     /// (rule 61).
-    pub(super) fn check_news(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
+    pub(super) fn check_not_superseded(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
         if self.config.planted.is(Planted::OldConfigTaken) {
             return Ok(());
         }
@@ -251,31 +251,35 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let of = config.origin.incarnation;
         if of > granted.max(self.incarnation()) {
             // The device must adopt an incarnation before it stores anything from it (rule 60).
-            let words = format!("nobody has shown that incarnation {of} exists: send its card first");
-            return Err(Failed::new(FailureKind::Outdated, words));
+            let message = format!("nobody has shown that incarnation {of} exists: send its card first");
+            return Err(Failed::new(FailureKind::Outdated, message));
         }
-        let held_of = self.store.note(Subject::Group(group)).unwrap_or_default().incarnation;
+        let held_of = self
+            .store
+            .note(NoteSubject::Group(group))
+            .unwrap_or_default()
+            .incarnation;
         check_incarnation("configuration", of, held_of)?;
         let held = self.store.membership(group).map(|held| (held_of, held.epoch));
-        let order = Some(config.age()).cmp(&held);
+        let order = Some(config.order_key()).cmp(&held);
         if order.is_gt() {
-            self.check_news("configuration", of)?;
+            self.check_not_superseded("configuration", of)?;
         }
         Ok(order)
     }
 
     /// Handles a `Describe` request by storing the volume's signed descriptor (rule 63).
     pub(super) fn describe(&mut self, request: &Request, describe: &Describe) {
-        let subject = Subject::Volume(request.holder.volume);
+        let subject = NoteSubject::Volume(request.holder.volume);
         match self.check_descriptor(request, &describe.descriptor) {
             Ok(Some(note)) => self.submit(
                 Some(*request),
                 Task::Describe,
                 None,
-                StoreRequest::KeepNote { subject, note },
+                StoreRequest::PutNote { subject, note },
             ),
-            Ok(None) => self.answer(request, Message::Described(Empty)),
-            Err(failed) => self.answer(request, Message::Failed(failed)),
+            Ok(None) => self.respond(request, Message::Described(Empty)),
+            Err(failed) => self.respond(request, Message::Failed(failed)),
         }
     }
 
@@ -284,7 +288,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn check_descriptor(&self, request: &Request, descriptor: &Descriptor) -> Result<Option<Note>, Failed> {
         let volume = request.holder.volume;
         self.authorize(request, Access::Write)?;
-        let (incarnation, revision) = descriptor.age();
+        let (incarnation, revision) = descriptor.order_key();
         let note = Note {
             incarnation,
             revision,
@@ -292,15 +296,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
         };
         if self
             .store
-            .note(Subject::Volume(volume))
+            .note(NoteSubject::Volume(volume))
             .is_some_and(|held| !held.is_older_than(&note))
         {
             return Ok(None);
         }
-        self.check_news("descriptor", note.incarnation)?;
+        self.check_not_superseded("descriptor", note.incarnation)?;
         if descriptor.volume() != volume || !descriptor.is_valid(&self.config.roots, self.config.cluster) {
-            let words = format!("this cluster did not sign that descriptor for volume {volume}: attach it anew");
-            return Err(unauthorized(words));
+            let message = format!("this cluster did not sign that descriptor for volume {volume}: attach it anew");
+            return Err(unauthorized(message));
         }
         Ok(Some(note))
     }
@@ -319,8 +323,8 @@ fn check_incarnation(what: &str, of: ClusterIncarnation, known: ClusterIncarnati
     if of >= known {
         return Ok(());
     }
-    let words = format!("the {what} is of incarnation {of}, the cluster has {known}: ask its new metadata servers");
-    Err(Failed::new(FailureKind::Outdated, words))
+    let message = format!("the {what} is of incarnation {of}, the cluster has {known}: ask its new metadata servers");
+    Err(Failed::new(FailureKind::Outdated, message))
 }
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {

@@ -2,34 +2,34 @@
 
 use cairn_api::load::micros;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadAnswer};
+use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadResponse};
 use cairn_proto::replica::Refusal;
 
-use super::readers::Reads;
-use super::{DeviceHost, HeldReplica, ReplicaStore, Request, Task, Working};
+use super::readers::ReadTarget;
+use super::{DeviceHost, HeldReplica, InFlightRequest, ReplicaStore, Request, Task};
 use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    pub(super) fn store_replied(&mut self, ticket: Ticket, reply: StoreReply) {
+    pub(super) fn handle_store_reply(&mut self, ticket: Ticket, reply: StoreReply) {
         let working = self
-            .working
+            .in_flight
             .remove(&ticket)
             .expect("the store answers what it was asked");
         if let Some(permit) = working.permit {
             self.load
-                .ended(self.now, &working, &permit, &reply, self.queues.work_in_store());
-            self.queues.ended(self.now, permit);
+                .record_completion(self.now, &working, &permit, &reply, self.queues.work_in_store());
+            self.queues.complete(self.now, permit);
         }
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
-            Task::Walk(group, walk) => return self.walk_replied(group, walk, reply),
+            Task::Walk(group, walk) => return self.handle_walk_reply(group, walk, reply),
             Task::Card => return self.card_stored(&reply),
             Task::Revoked | Task::Server => return,
-            Task::Chore(chore) => {
+            Task::Background(kind) => {
                 self.background
-                    .replied(self.now, chore, reply, self.store.data_blocks());
+                    .handle_reply(self.now, kind, reply, self.store.data_blocks());
                 let store = &self.store;
-                return self.background.forget_mended(|found| store.is_damaged(found));
+                return self.background.forget_repaired(|found| store.is_damaged(found));
             }
             _ => {}
         }
@@ -37,7 +37,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return;
         };
         if let StoreReply::Read { blocks, bytes } = &reply {
-            self.found_by_read(&working, blocks, bytes);
+            self.check_fragmentation(&working, blocks, bytes);
         }
         let message = match reply {
             StoreReply::Failed(error) => Some(Message::Failed(failed(error))),
@@ -54,10 +54,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     write_us,
                     flush_us,
                 };
-                self.durable(&working, &request, durable)
+                self.durable_response(&working, &request, durable)
             }
-            StoreReply::Read { blocks, bytes } => Some(self.if_still_valid(&request, |host| {
-                Message::ReadAnswer(ReadAnswer {
+            StoreReply::Read { blocks, bytes } => Some(self.read_response(&request, |host| {
+                Message::ReadAnswer(ReadResponse {
                     commit: host.store.commit(),
                     queue_us: micros(working.since.saturating_since(request.arrived)),
                     read_us: micros(host.now.saturating_since(working.since)),
@@ -65,7 +65,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     bytes,
                 })
             })),
-            StoreReply::Collected { runs, next } => Some(self.if_still_valid(&request, |host| {
+            StoreReply::Collected { runs, next } => Some(self.read_response(&request, |host| {
                 let commit = host.store.commit();
                 Message::Collected(Collected { commit, runs, next })
             })),
@@ -75,16 +75,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
         };
         // Respond first, so that a seal waiting for this request is answered after it.
         if let Some(message) = message {
-            self.answer(&request, message);
+            self.respond(&request, message);
         }
         if working.task.changes_the_volume() {
             // A write that was in flight when the device failed may or may not be visible after reopening, so it does
             // not count as complete.
             match self.store.failed() {
                 Some(error) => self.refuse_seals(request.holder.volume, StoreError::Poisoned(error)),
-                None => self.rules.ended(request.holder),
+                None => self.rules.end_request(request.holder),
             }
-            self.try_open(request.holder.volume);
+            self.complete_ready_seals(request.holder.volume);
         }
     }
 
@@ -92,20 +92,20 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn refuse_seals(&mut self, volume: VolumeId, error: StoreError) {
         for holder in self.seals.holders(volume) {
             for waiting in self.seals.take(holder) {
-                self.answer(&waiting, Message::Failed(failed(error)));
+                self.respond(&waiting, Message::Failed(failed(error)));
             }
         }
     }
 
     /// Builds the response to a request that has become durable. An accepted write is acknowledged even if its holder
     /// has since been fenced: it really is durable, and the newer holder, whose seal waited for it, will find it.
-    fn durable(&mut self, working: &Working, request: &Request, durable: Durable) -> Option<Message> {
+    fn durable_response(&mut self, working: &InFlightRequest, request: &Request, durable: Durable) -> Option<Message> {
         match working.task {
             Task::Join { group, created } => {
-                self.joined(request, group, created);
+                self.finish_join(request, group, created);
                 None
             }
-            Task::Views(stamp) => Some(self.viewed(request.holder, stamp)),
+            Task::Views(stamp) => Some(self.finish_table_change(request.holder, stamp)),
             Task::Describe => Some(Message::Described(Empty)),
             Task::Write { group, stable } => {
                 self.note_stable(group, stable);
@@ -117,10 +117,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Builds the response to a read with `message`, unless the read became invalid while it was in the store. It fails
     /// if its holder was fenced (rule 3), or if its snapshot was deleted or its replica recreated.
-    fn if_still_valid(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
-        if let Some(Reads::Snapshot(snapshot)) = request.reads {
+    fn read_response(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
+        if let Some(ReadTarget::Snapshot(snapshot)) = request.read_target {
             return self
-                .check_whole(request.holder.volume, snapshot)
+                .check_synced(request.holder.volume, snapshot)
                 .map_or_else(Message::Failed, |()| message(self));
         }
         match self.rules.admit(request.holder) {
@@ -134,13 +134,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match reply {
             StoreReply::Failed(error) => {
                 for waiting in self.seals.take(holder) {
-                    self.answer(&waiting, Message::Failed(failed(error)));
+                    self.respond(&waiting, Message::Failed(failed(error)));
                 }
                 return;
             }
             _ => self.rules.made_durable(holder),
         }
-        self.try_open(holder.volume);
+        self.complete_ready_seals(holder.volume);
     }
 
     /// Drops the replicas that the metadata service no longer needs. That decision was based on an earlier inventory,
@@ -151,11 +151,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let HeldReplica { group, epoch } = held;
             let volume = group.volume;
             if held == HeldReplica::seal_of(volume) {
-                self.submit(None, Task::Drop, None, StoreRequest::ForgetSeal { volume });
+                self.submit(None, Task::Drop, None, StoreRequest::RemoveSeal { volume });
                 continue;
             }
             if self.store.membership(group).is_some_and(|held| held.epoch == epoch) {
-                self.stables.remove(&group);
+                self.stable_watermarks.remove(&group);
                 self.submit(None, Task::Drop, None, StoreRequest::DropReplica { group, epoch });
             }
         }

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::message::{Failed, Holder, Message, Sealed};
-use cairn_proto::replica::Opening;
+use cairn_proto::replica::OpenStatus;
 use cairn_proto::time::Time;
 
 use super::{ConnId, DeviceHost, ReplicaStore, Request};
 
 /// The pending `Seal` requests, by volume. Their number is bounded by the connections' in-flight limits.
 #[derive(Default)]
-pub(super) struct Seals {
-    volumes: BTreeMap<VolumeId, Waiting>,
+pub(super) struct PendingSeals {
+    volumes: BTreeMap<VolumeId, VolumeSeals>,
     len: usize,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct VolumeSeals {
     requests: Vec<Request>,
     /// Expiry time of the older holder's read grant, for which the seals are waiting.
     wake: Option<Time>,
@@ -26,20 +26,20 @@ struct Waiting {
     storing: Vec<Holder>,
 }
 
-impl Seals {
+impl PendingSeals {
     /// Returns the number of pending seal requests.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
     /// Returns the earliest expiry time of a read grant that a pending seal is waiting for.
-    pub(super) fn wake(&self) -> Option<Time> {
+    pub(super) fn next_wake(&self) -> Option<Time> {
         self.volumes.values().filter_map(|waiting| waiting.wake).min()
     }
 
     /// Returns the volumes whose pending seals were waiting for a read grant that has now expired.
     pub(super) fn due(&self, now: Time) -> Vec<VolumeId> {
-        let due = |waiting: &Waiting| waiting.wake.is_some_and(|wake| wake <= now);
+        let due = |waiting: &VolumeSeals| waiting.wake.is_some_and(|wake| wake <= now);
         let volumes = self.volumes.iter().filter(|(_, waiting)| due(waiting));
         volumes.map(|(volume, _)| *volume).collect()
     }
@@ -67,7 +67,7 @@ impl Seals {
         if let Some(waiting) = self.volumes.get_mut(&holder.volume) {
             waiting.storing.retain(|other| *other != holder);
         }
-        self.tidy(holder.volume);
+        self.remove_if_empty(holder.volume);
     }
 
     /// Removes and returns the pending seal requests of `holder`.
@@ -78,7 +78,7 @@ impl Seals {
         let (taken, rest) = waiting.requests.drain(..).partition(|r: &Request| r.holder == holder);
         waiting.requests = rest;
         self.len -= Vec::len(&taken);
-        self.tidy(holder.volume);
+        self.remove_if_empty(holder.volume);
         taken
     }
 
@@ -109,8 +109,8 @@ impl Seals {
         }
     }
 
-    fn tidy(&mut self, volume: VolumeId) {
-        let empty = |waiting: &Waiting| waiting.requests.is_empty() && waiting.storing.is_empty();
+    fn remove_if_empty(&mut self, volume: VolumeId) {
+        let empty = |waiting: &VolumeSeals| waiting.requests.is_empty() && waiting.storing.is_empty();
         if self.volumes.get(&volume).is_some_and(empty) {
             self.volumes.remove(&volume);
         }
@@ -120,22 +120,22 @@ impl Seals {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Responds to the pending seals of `volume` that no longer need to wait: with `Sealed`, or with `Fenced` if a
     /// higher generation was seen.
-    pub(super) fn try_open(&mut self, volume: VolumeId) {
+    pub(super) fn complete_ready_seals(&mut self, volume: VolumeId) {
         let mut wake = None;
         for holder in self.seals.holders(volume) {
             match self.rules.open(self.now, holder) {
-                Opening::Open => {
+                OpenStatus::Open => {
                     for request in self.seals.take(holder) {
-                        self.answer(&request, Message::Sealed(Sealed { holder }));
+                        self.respond(&request, Message::Sealed(Sealed { holder }));
                     }
                 }
-                Opening::Fenced(seen) => {
+                OpenStatus::Fenced(seen) => {
                     for request in self.seals.take(holder) {
-                        self.answer(&request, Message::Failed(Failed::fenced(seen)));
+                        self.respond(&request, Message::Failed(Failed::fenced(seen)));
                     }
                 }
-                Opening::Granted(until) => wake = Some(until),
-                Opening::NotDurable | Opening::InFlight(_) => {}
+                OpenStatus::Granted(until) => wake = Some(until),
+                OpenStatus::NotDurable | OpenStatus::InFlight(_) => {}
             }
         }
         self.seals.set_wake(volume, wake);

@@ -12,17 +12,17 @@ use cairn_proto::message::{Hello, Holder, Purpose};
 use cairn_proto::signed::OriginUse;
 use cairn_proto::time::Time;
 
-use super::Remote;
+use super::RemotePeer;
 use super::access::Access;
 
 /// State of an open client connection.
 pub(super) struct Connection {
     /// The authenticated TLS peer, or `None` on the Unix socket.
-    pub(super) remote: Option<Remote>,
+    pub(super) remote: Option<RemotePeer>,
     /// Time at which the connection was opened.
     pub(super) since: Time,
     /// Time at which the last frame was received.
-    pub(super) heard: Time,
+    pub(super) last_frame_at: Time,
     /// Information from the peer's hello, or `None` until the hello is accepted.
     pub(super) peer: Option<Peer>,
     /// Number of requests awaiting a response.
@@ -72,11 +72,11 @@ pub(super) struct Proof {
 }
 
 impl Connection {
-    pub(super) fn new(now: Time, remote: Option<Remote>) -> Connection {
+    pub(super) fn new(now: Time, remote: Option<RemotePeer>) -> Connection {
         Connection {
             remote,
             since: now,
-            heard: now,
+            last_frame_at: now,
             peer: None,
             requests: 0,
             bytes: 0,
@@ -102,7 +102,7 @@ impl Connection {
     }
 
     /// Records the peer's accepted hello and the negotiated protocol `version`.
-    pub(super) fn greeted(&mut self, hello: &Hello, version: u16) {
+    pub(super) fn record_hello(&mut self, hello: &Hello, version: u16) {
         self.peer = Some(Peer {
             purpose: hello.purpose,
             client: hello.client,
@@ -112,7 +112,7 @@ impl Connection {
 
     /// Records a verified capability. Returns `false` if the connection already has capabilities for `volumes_max`
     /// other volumes, not counting attachments that were released or for which `over` returns true.
-    pub(super) fn proves(
+    pub(super) fn add_proof(
         &mut self,
         capability: &Capability,
         access: Access,
@@ -159,14 +159,14 @@ impl Connection {
     }
 
     /// Whether the connection has never presented a capability for a volume's head.
-    pub(super) fn is_bare(&self) -> bool {
+    pub(super) fn has_no_capability(&self) -> bool {
         self.proofs.is_empty()
     }
 
     /// Whether the connection has presented no capability and has no request in flight. A request in flight may be a
     /// seal, which can take a while.
     pub(super) fn is_unauthenticated_peer(&self) -> bool {
-        self.is_bare() && self.snapshots.is_empty() && self.requests == 0
+        self.has_no_capability() && self.snapshots.is_empty() && self.requests == 0
     }
 
     /// Iterates over the attachments for which the connection has presented a write capability, and which it has not

@@ -11,20 +11,20 @@ use cairn_proto::views::View;
 use super::access::unauthorized;
 use super::reply::failed;
 use super::session::Proof;
-use super::views::other_table;
+use super::views::table_mismatch;
 use super::{DeviceHost, ReplicaStore, Request};
-use crate::store::{StoreError, Subject};
+use crate::store::{NoteSubject, StoreError};
 
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Checks that a volume's first seal on this device carries a signed configuration that includes the device. The
     /// device stores nothing for a volume that was not placed on it.
-    pub(super) fn check_named(&self, holder: Holder, seal: &Seal) -> Result<(), Failed> {
+    pub(super) fn check_is_member(&self, holder: Holder, seal: &Seal) -> Result<(), Failed> {
         match seal.named_in.as_deref() {
             _ if self.rules.seen(holder.volume) != Generation::NONE => Ok(()),
-            Some((index, config)) if config.names(self.config.device) => {
+            Some((index, config)) if config.has_device(self.config.device) => {
                 self.verify_config(holder.group(*index), config)
             }
-            _ => Err(not_named()),
+            _ => Err(not_a_member()),
         }
     }
 
@@ -36,13 +36,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             ReplicaRole::Joining => &join.config.joining,
         };
         if !members.contains(&self.config.device) {
-            return Err(not_named());
+            return Err(not_a_member());
         }
         self.verify_config(join.holder.group(join.group), &join.config)?;
         // Without the view table, the device would mistake snapshot blocks for blocks of the head.
         let needs_table = join.config.proof.as_ref().is_some_and(|proof| proof.has_table);
         if needs_table && self.store.table(join.holder.volume).is_none() {
-            return Err(other_table("the volume has a table: send it first"));
+            return Err(table_mismatch("the volume has a table: send it first"));
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter(|held| held.stamp.generation == holder.generation);
         let is_known = held
             .as_ref()
-            .is_some_and(|held| held.table == *table || held.table.give_up() == *table);
+            .is_some_and(|held| held.table == *table || held.table.abort_attempt() == *table);
         if is_known
             && self
                 .proof_mut(request)
@@ -127,9 +127,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return Ok(());
         };
         let mut harmed = self.store.misfits(holder.volume, table);
-        harmed.retain(|group| self.store.whole(*group) >= oldest.cut);
+        harmed.retain(|group| self.store.synced_through(*group) >= oldest.cut);
         if held.stamp.generation.get() < proof.generation_floor.min(holder.generation.get()) {
-            let by_recovery = self.store.misfits(holder.volume, &table.give_up());
+            let by_recovery = self.store.misfits(holder.volume, &table.abort_attempt());
             harmed.retain(|group| !by_recovery.contains(group));
         }
         harmed.first().map_or(Ok(()), |group| {
@@ -140,7 +140,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn stored_config(&self, group: GroupId) -> Option<GroupConfig> {
-        self.store.note(Subject::Group(group))?.read(GroupConfig::decode)
+        self.store.note(NoteSubject::Group(group))?.read(GroupConfig::decode)
     }
 
     pub(super) fn stored_layout(&self, group: GroupId) -> Option<Layout> {
@@ -152,6 +152,6 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-fn not_named() -> Failed {
+fn not_a_member() -> Failed {
     unauthorized("the configuration does not name this device so: ask the metadata servers for the members")
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use cairn_proto::disk::{DiskDone, DiskError};
+use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
@@ -12,7 +12,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 
 use super::api::{HeldReplica, MemoryStatus};
 use super::{DeviceHost, Task};
-use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
+use crate::store::api::{DamagedBlock, Note, NoteSubject, ScrubState};
 use crate::store::{
     Counters, MemoryShare, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
 };
@@ -33,7 +33,7 @@ pub trait ReplicaStore {
     /// Sets the traffic class of the next submitted request, for statistics. See [`Store::note_class`].
     fn note_class(&mut self, _ticket: Ticket, _class: Class) {}
     /// Handles the completion of a disk operation.
-    fn disk_done(&mut self, now: Time, done: DiskDone);
+    fn disk_done(&mut self, now: Time, done: DiskCompletion);
     /// Runs expired timers. Call it when the time returned by [`poll_timeout`](Self::poll_timeout) is reached.
     fn handle_timeout(&mut self, now: Time);
     /// Returns the store's next disk operation or reply, if any.
@@ -47,19 +47,19 @@ pub trait ReplicaStore {
     /// Returns the device's replicas, sorted by group.
     fn replicas(&self) -> Vec<HeldReplica>;
     /// Returns the note (a small durable metadata record) stored for `subject`.
-    fn note(&self, subject: Subject) -> Option<Note>;
+    fn note(&self, subject: NoteSubject) -> Option<Note>;
     /// Returns the durable view table of `volume`. See [`Store::table`].
     fn table(&self, volume: VolumeId) -> Option<StampedTable>;
-    /// Returns the version through which the replica of `group` is synced. See [`Store::whole`].
-    fn whole(&self, group: GroupId) -> Version;
+    /// Returns the version through which the replica of `group` is synced. See [`Store::synced_through`].
+    fn synced_through(&self, group: GroupId) -> Version;
     /// Returns the volume's replicas that the store would discard because their index pages do not fit the given view
-    /// table. See [`Store::misfits`].
+    /// table. See [`Store::inconsistent_groups`].
     fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
         Vec::new()
     }
 
-    /// Whether a replica of `volume` may still have index pages of deleted views. See [`Store::pages_left`].
-    fn pages_left(&self, volume: VolumeId) -> bool;
+    /// Whether a replica of `volume` may still have index pages of deleted views. See [`Store::has_dead_pages`].
+    fn has_leftover_pages(&self, volume: VolumeId) -> bool;
     /// Returns the last commit covered by a durable checkpoint. See [`Store::checkpointed`].
     fn checkpointed(&self) -> CommitSeq;
     /// Returns the block counts of each view in the replica of `group`. See [`Store::usage`].
@@ -81,7 +81,7 @@ pub trait ReplicaStore {
     /// Returns the number of blocks known to be damaged.
     fn damaged_blocks(&self) -> u64;
     /// Returns the number of damaged blocks that have been rewritten since the store was opened.
-    fn mended_blocks(&self) -> u64;
+    fn repaired_blocks(&self) -> u64;
     /// Iterates over a bounded number of damaged block ranges, sorted by group.
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_;
     /// Whether `block` is still known to be damaged.
@@ -90,7 +90,7 @@ pub trait ReplicaStore {
     /// versions.
     fn note_stable(&mut self, _now: Time, _group: GroupId, _stable: Version) {}
     /// Returns the stable watermarks that were recorded with `note_stable` and persisted across a restart.
-    fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
+    fn stable_watermarks(&self) -> impl Iterator<Item = (GroupId, Version)> {
         std::iter::empty()
     }
     /// Returns the memory use and cache statistics of the index.
@@ -110,9 +110,9 @@ pub trait ReplicaStore {
 }
 
 impl DeviceHost {
-    /// Returns the block range of the device file that the caller should preallocate now. See [`Store::room_wanted`].
+    /// Returns the block range of the device file that the caller should preallocate now. See [`Store::prealloc_request`].
     pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
-        self.store.room_wanted(now)
+        self.store.prealloc_request(now)
     }
 
     /// Returns the store's statistics. See [`Store::counters`].
@@ -143,24 +143,24 @@ impl DeviceHost {
 
     /// Stores a description of the serving node on the device, so that an operator can identify the disk later. Writes
     /// only if the text has changed.
-    pub fn note_server(&mut self, words: String) {
-        let subject = Subject::Server;
+    pub fn note_server(&mut self, description: String) {
+        let subject = NoteSubject::Server;
         let note = Note {
-            bytes: words.into(),
+            bytes: description.into(),
             ..Note::default()
         };
         if self.level() >= subject.level()
             && self.store.note(subject) != Some(&note)
-            && !self.working.values().any(|it| matches!(it.task, Task::Server))
+            && !self.in_flight.values().any(|it| matches!(it.task, Task::Server))
         {
-            self.submit(None, Task::Server, None, StoreRequest::KeepNote { subject, note });
+            self.submit(None, Task::Server, None, StoreRequest::PutNote { subject, note });
         }
     }
 
     /// Reports that the device file is preallocated up to block `end`, and returns whether the device has just become
-    /// full. See [`Store::set_room`].
+    /// full. See [`Store::set_preallocated`].
     pub fn set_room(&mut self, now: Time, end: u64) -> bool {
-        self.store.set_room(now, end)
+        self.store.set_preallocated(now, end)
     }
 }
 
@@ -177,7 +177,7 @@ impl ReplicaStore for Store {
         Store::note_class(self, ticket, class);
     }
 
-    fn disk_done(&mut self, now: Time, done: DiskDone) {
+    fn disk_done(&mut self, now: Time, done: DiskCompletion) {
         Store::handle_disk(self, now, done);
     }
 
@@ -213,7 +213,7 @@ impl ReplicaStore for Store {
         Store::replicas(self).map(held).collect()
     }
 
-    fn note(&self, subject: Subject) -> Option<Note> {
+    fn note(&self, subject: NoteSubject) -> Option<Note> {
         Store::note(self, subject).cloned()
     }
 
@@ -221,16 +221,16 @@ impl ReplicaStore for Store {
         Store::table(self, volume).cloned()
     }
 
-    fn whole(&self, group: GroupId) -> Version {
-        Store::whole(self, group)
+    fn synced_through(&self, group: GroupId) -> Version {
+        Store::synced_through(self, group)
     }
 
     fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
-        Store::misfits(self, volume, table)
+        Store::inconsistent_groups(self, volume, table)
     }
 
-    fn pages_left(&self, volume: VolumeId) -> bool {
-        Store::pages_left(self, volume)
+    fn has_leftover_pages(&self, volume: VolumeId) -> bool {
+        Store::has_dead_pages(self, volume)
     }
 
     fn checkpointed(&self) -> CommitSeq {
@@ -279,8 +279,8 @@ impl ReplicaStore for Store {
         Store::damaged_blocks(self)
     }
 
-    fn mended_blocks(&self) -> u64 {
-        self.counters().blocks_mended
+    fn repaired_blocks(&self) -> u64 {
+        self.counters().blocks_repaired
     }
 
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
@@ -295,7 +295,7 @@ impl ReplicaStore for Store {
         Store::note_stable(self, now, group, stable);
     }
 
-    fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
+    fn stable_watermarks(&self) -> impl Iterator<Item = (GroupId, Version)> {
         Store::stables(self)
     }
 

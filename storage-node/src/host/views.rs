@@ -18,7 +18,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::views::{StampedTable, TableStamp};
 
 use super::access::Access;
-use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
+use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::{StoreRequest, ViewUsage};
 
 /// Data block counts for each view (head or snapshot) of each replica.
@@ -26,7 +26,7 @@ pub type Usage = BTreeMap<GroupId, Vec<ViewUsage>>;
 
 /// The view tables that have been received but are not yet durable.
 #[derive(Default)]
-pub(super) struct Tables {
+pub(super) struct PendingTables {
     barriers: BTreeMap<VolumeId, Barrier>,
     /// Stamp of each volume's pending view table. The stamp stays if the table could not be stored, so that its
     /// holder's requests are rejected. Otherwise:
@@ -44,7 +44,7 @@ struct Barrier {
     parked: Vec<(Request, Message)>,
 }
 
-impl Tables {
+impl PendingTables {
     /// Returns the number of requests waiting at table barriers.
     pub(super) fn len(&self) -> usize {
         self.barriers
@@ -118,13 +118,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .get(&volume)
             .is_some_and(|stamp| stamp.generation == generation);
         if is_awaited || held.is_some_and(|held| held.generation != generation) {
-            return Err(other_table(format!(
+            return Err(table_mismatch(format!(
                 "the device lacks the client's table of volume {volume}: send it"
             )));
         }
         let held = held.unwrap_or_default().number;
         if number.is_some_and(|number| number != held) && !self.config.planted.is(Planted::CopyAcrossMerge) {
-            return Err(other_table(format!(
+            return Err(table_mismatch(format!(
                 "the device has table {held} of volume {volume}: ask by the last table"
             )));
         }
@@ -137,7 +137,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .map_or(layer == Layer(0), |held| held.table.view(layer).is_some())
     }
 
-    pub(super) fn views(&mut self, request: &Request, views: Views) {
+    pub(super) fn handle_views(&mut self, request: &Request, views: Views) {
         match self.is_new_table(request, &views) {
             Ok(true) => match self
                 .check_revision(request, &views)
@@ -149,14 +149,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     if self.connections[&request.conn].is_guest() {
                         self.tables.awaited.insert(views.holder.volume, views.stamp());
                     }
-                    self.answer(request, Message::Failed(failed));
+                    self.respond(request, Message::Failed(failed));
                 }
             },
             Ok(false) => match self.verify_table(request, &views) {
                 Ok(()) => self.store_table(request, views),
-                Err(failed) => self.answer(request, Message::Failed(failed)),
+                Err(failed) => self.respond(request, Message::Failed(failed)),
             },
-            Err(failed) => self.answer(request, Message::Failed(failed)),
+            Err(failed) => self.respond(request, Message::Failed(failed)),
         }
     }
 
@@ -166,7 +166,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if views.table.revision() <= held.unwrap_or_default() {
             return Ok(());
         }
-        self.check_news("table", self.authorize(request, Access::Write)?.incarnation)
+        self.check_not_superseded("table", self.authorize(request, Access::Write)?.incarnation)
     }
 
     fn is_new_table(&self, request: &Request, views: &Views) -> Result<bool, Failed> {
@@ -187,15 +187,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter_map(|(_, it)| it.proof(views.holder).filter(|_| it.is_guest()));
         let is_late = Some(stamp) < newest || later.any(|proof| proof.access == Access::Write);
         if is_late && !self.config.planted.is(Planted::OlderTableTaken) {
-            return Err(other_table("the client has a newer table or a newer connection"));
+            return Err(table_mismatch("the client has a newer table or a newer connection"));
         }
         match held.filter(|held| held.stamp == stamp) {
             Some(held) if held.table != views.table => {
-                let words = format!(
+                let message = format!(
                     "another table of volume {volume} has number {}: use a higher one",
                     stamp.number
                 );
-                Err(Failed::new(FailureKind::Invalid, words))
+                Err(Failed::new(FailureKind::Invalid, message))
             }
             same => Ok(same.is_none()),
         }
@@ -210,9 +210,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .queues
             .take(|(of, _)| of == volume, |queued| queued.request.is_some_and(is_refused));
         for other in refused.into_iter().filter_map(|queued| queued.request) {
-            self.answer(
+            self.respond(
                 &other,
-                Message::Failed(other_table("a newer table has come: ask again")),
+                Message::Failed(table_mismatch("a newer table has come: ask again")),
             );
         }
         self.tables.awaited.insert(volume, views.stamp());
@@ -241,11 +241,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return false;
         };
         let is_about = |request: Option<Request>| request.is_some_and(|request| request.holder.volume == volume);
-        let is_ahead = |queued: &Queued| is_about(queued.request.filter(|request| request.reads.is_none()));
+        let is_ahead =
+            |queued: &QueuedRequest| is_about(queued.request.filter(|request| request.read_target.is_none()));
         barrier.holds_readers = barrier.holds_readers || !self.queues.any(is_ahead);
         if !barrier.holds_readers
             || self
-                .working
+                .in_flight
                 .values()
                 .any(|working| is_about(working.request) || working.task.walks(volume))
         {
@@ -269,13 +270,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .authorize(request, Access::Write)
             .and_then(|_| self.check_fit(&views))
         {
-            return self.answer(request, Message::Failed(failed));
+            return self.respond(request, Message::Failed(failed));
         }
         let stamp = views.stamp();
         let Views {
             holder,
             table,
-            mut whole,
+            mut synced_through,
             wants_checkpoint,
             proof,
             ..
@@ -285,32 +286,33 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .store
             .table(holder.volume)
             .filter(|held| held.stamp.generation == holder.generation);
-        let known = held.filter(|held| held.table == table || held.table.give_up() == table);
+        let known = held.filter(|held| held.table == table || held.table.abort_attempt() == table);
         let proof = known.map_or_else(|| proof.into(), |held| held.proof);
-        whole.retain(|(group, mark)| *mark <= table.last_cut() && self.takes_mark(holder.group(*group), *mark));
-        let work = StoreRequest::Views {
+        synced_through
+            .retain(|(group, mark)| *mark <= table.last_cut() && self.accepts_mark(holder.group(*group), *mark));
+        let work = StoreRequest::SetViews {
             volume: holder.volume,
             table: StampedTable { stamp, table, proof },
-            whole,
+            synced_through,
             wants_checkpoint,
         };
         self.submit(Some(*request), Task::Views(stamp), None, work);
     }
 
     /// Clears the pending state of a view table that has become durable, and builds the `Viewed` response.
-    pub(super) fn viewed(&mut self, holder: Holder, stamp: TableStamp) -> Message {
+    pub(super) fn finish_table_change(&mut self, holder: Holder, stamp: TableStamp) -> Message {
         if self.tables.awaited.get(&holder.volume) == Some(&stamp) {
             self.tables.awaited.remove(&holder.volume);
         }
         Message::Viewed(Viewed {
             holder,
-            pages_left: self.store.pages_left(holder.volume),
+            pages_left: self.store.has_leftover_pages(holder.volume),
             commit: self.store.commit(),
             checkpointed: self.store.checkpointed(),
         })
     }
 }
 
-pub(super) fn other_table(words: impl Into<String>) -> Failed {
-    Failed::new(FailureKind::OtherTable, words)
+pub(super) fn table_mismatch(message: impl Into<String>) -> Failed {
+    Failed::new(FailureKind::OtherTable, message)
 }

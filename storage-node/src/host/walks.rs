@@ -7,36 +7,36 @@ use cairn_proto::block::Cursor;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{GroupId, Layer, Version};
 use cairn_proto::limits::{COLLECT_RUNS_MAX, MARKS_MAX};
-use cairn_proto::marks::{ListDigest, Mark, Walk};
+use cairn_proto::marks::{DigestRange, ListDigest, Mark};
 use cairn_proto::time::Time;
 
 use super::data::collect_cost;
 use super::limits::WALK_KEPT;
-use super::{DeviceHost, Queued, ReplicaStore, Task};
+use super::{DeviceHost, QueuedRequest, ReplicaStore, Task};
 use crate::store::{StoreError, StoreReply, StoreRequest};
 
 /// The index scans (*walks*) that compute replica digests recently requested by the metadata leader.
 #[derive(Default)]
 pub(super) struct Walks {
-    open: BTreeMap<(GroupId, Walk), Walking>,
+    open: BTreeMap<(GroupId, DigestRange), WalkState>,
     /// Time at which a walk found each replica's index damaged. The leader must not wait for the digest of such a
     /// replica.
     damaged: BTreeMap<GroupId, Time>,
 }
 
-struct Walking {
-    asked: Time,
+struct WalkState {
+    requested_at: Time,
     /// Layers of the views that the walk covers. The walk restarts if they are merged.
     views: Vec<Layer>,
     digest: ListDigest,
-    stage: Stage,
+    stage: WalkStage,
     /// Whether the walk is invalid, because a listing failed or the covered views changed. It restarts after its store
     /// request has completed.
-    is_void: bool,
+    is_invalid: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum WalkStage {
     Listing,
     Listed,
     /// The digest matched, and the store is durably marking the replica as synced through the cut.
@@ -50,7 +50,7 @@ impl Walks {
         let marking = self
             .open
             .iter()
-            .filter(|((of, _), it)| *of == group && it.stage == Stage::Marking);
+            .filter(|((of, _), it)| *of == group && it.stage == WalkStage::Marking);
         marking.map(|((_, walk), _)| walk.cut).max().unwrap_or_default()
     }
 
@@ -67,7 +67,7 @@ impl Walks {
             _ => return,
         };
         for (_, walking) in self.open.iter_mut().filter(|((of, _), _)| of == group) {
-            walking.is_void |= layer.is_none_or(|layer| walking.views.contains(layer));
+            walking.is_invalid |= layer.is_none_or(|layer| walking.views.contains(layer));
         }
     }
 }
@@ -75,34 +75,34 @@ impl Walks {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// Responds to the metadata leader's queries about frozen views and replica digests. A digest that is not ready yet
     /// is omitted, and its computation is started.
-    pub fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
+    pub fn marks(&mut self, now: Time, queries: &[Mark]) -> Vec<Mark> {
         self.now = now;
         self.walks
             .open
-            .retain(|_, it| it.stage != Stage::Listed || (!it.is_void && now < it.asked + WALK_KEPT));
+            .retain(|_, it| it.stage != WalkStage::Listed || (!it.is_invalid && now < it.requested_at + WALK_KEPT));
         self.walks.damaged.retain(|_, found| now < *found + WALK_KEPT);
-        let answer = |question: &Mark| {
-            let group = question.group;
-            let digest = question
-                .walk
-                .and_then(|walk| self.go_on_walking(group, walk))
+        let respond = |query: &Mark| {
+            let group = query.group;
+            let digest = query
+                .range
+                .and_then(|walk| self.poll_walk(group, walk))
                 .map(ListDigest::finish);
-            if let Some(walk) = question.walk.filter(|_| digest.is_some() && digest == question.digest) {
-                self.mark_whole(group, walk);
+            if let Some(walk) = query.range.filter(|_| digest.is_some() && digest == query.digest) {
+                self.mark_synced(group, walk);
             }
             let is_lost = self.walks.damaged.contains_key(&group) || self.store.failed().is_some();
             Mark {
-                frozen: if is_lost { Version::ZERO } else { self.frozen(group) },
+                frozen: if is_lost { Version::ZERO } else { self.frozen_cut(group) },
                 digest,
-                ..*question
+                ..*query
             }
         };
-        questions.iter().map(answer).collect()
+        queries.iter().map(respond).collect()
     }
 
-    /// Returns the digest of `walk` if it is complete. Otherwise starts the index scan, if possible, and returns
+    /// Returns the digest of `range` if it is complete. Otherwise starts the index scan, if possible, and returns
     /// `None`.
-    fn go_on_walking(&mut self, group: GroupId, walk: Walk) -> Option<ListDigest> {
+    fn poll_walk(&mut self, group: GroupId, walk: DigestRange) -> Option<ListDigest> {
         let table = self
             .store
             .table(group.volume)
@@ -116,22 +116,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .map(|view| view.layer),
         );
         if let Some(known) = self.walks.open.get_mut(&(group, walk)) {
-            known.asked = self.now;
-            known.is_void |= known.views != views;
-            return (known.stage != Stage::Listing && !known.is_void).then(|| known.digest.clone());
+            known.requested_at = self.now;
+            known.is_invalid |= known.views != views;
+            return (known.stage != WalkStage::Listing && !known.is_invalid).then(|| known.digest.clone());
         }
         // Do not start while a change is in flight, because the scan could miss it.
-        let is_changing = self.working.values().any(|working| match working.task {
+        let is_changing = self.in_flight.values().any(|working| match working.task {
             Task::Copy { group: of, layer } => of == group && views.contains(&layer),
             task => matches!(task, Task::Drop),
         });
         if !is_changing && self.walks.open.len() < MARKS_MAX {
-            let walking = Walking {
-                asked: self.now,
+            let walking = WalkState {
+                requested_at: self.now,
                 views,
                 digest: ListDigest::new(walk),
-                stage: Stage::Listing,
-                is_void: false,
+                stage: WalkStage::Listing,
+                is_invalid: false,
             };
             self.walks.open.insert((group, walk), walking);
             self.list_from(group, walk, Cursor::default());
@@ -139,7 +139,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         None
     }
 
-    fn list_from(&mut self, group: GroupId, walk: Walk, from: Cursor) {
+    fn list_from(&mut self, group: GroupId, walk: DigestRange, from: Cursor) {
         let work = StoreRequest::Collect {
             group,
             from,
@@ -148,7 +148,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             runs_max: COLLECT_RUNS_MAX,
             born_only: true,
         };
-        let queued = Queued {
+        let queued = QueuedRequest {
             request: None,
             task: Task::Walk(group, walk),
             work,
@@ -157,12 +157,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .push((group.volume, Class::Repair), collect_cost(from, Cursor::END), queued);
     }
 
-    fn mark_whole(&mut self, group: GroupId, walk: Walk) {
-        let whole = self.store.whole(group);
+    fn mark_synced(&mut self, group: GroupId, walk: DigestRange) {
+        let synced_through = self.store.synced_through(group);
         // The walk proves nothing about versions up to `walk.above`, and the replica may have been recreated since the
         // leader chose that bound.
-        if whole < walk.cut
-            && walk.above <= whole.max(Version::OF_ORIGIN)
+        if synced_through < walk.cut
+            && walk.above <= synced_through.max(Version::OF_ORIGIN)
             && !self.tables.is_changing(group.volume)
             && !self.store.is_index_lost(group)
             && let Some(table) = self.store.table(group.volume)
@@ -170,13 +170,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .walks
                 .open
                 .get_mut(&(group, walk))
-                .filter(|it| it.stage == Stage::Listed)
+                .filter(|it| it.stage == WalkStage::Listed)
         {
-            walking.stage = Stage::Marking;
-            let work = StoreRequest::Views {
+            walking.stage = WalkStage::Marking;
+            let work = StoreRequest::SetViews {
                 volume: group.volume,
                 table,
-                whole: vec![(group.index, walk.cut)],
+                synced_through: vec![(group.index, walk.cut)],
                 wants_checkpoint: false,
             };
             self.submit(None, Task::Walk(group, walk), None, work);
@@ -184,7 +184,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Handles the store's reply for a walk: either one page of the listing, or the completed write of the mark.
-    pub(super) fn walk_replied(&mut self, group: GroupId, walk: Walk, reply: StoreReply) {
+    pub(super) fn handle_walk_reply(&mut self, group: GroupId, walk: DigestRange, reply: StoreReply) {
         if matches!(reply, StoreReply::Failed(StoreError::IndexDamaged)) {
             self.walks.damaged.insert(group, self.now);
         }
@@ -193,14 +193,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .open
             .get_mut(&(group, walk))
             .expect("a walk stays while the store works for it");
-        walking.stage = Stage::Listed;
-        walking.is_void |= matches!(reply, StoreReply::Failed(_)) || self.now >= walking.asked + WALK_KEPT;
+        walking.stage = WalkStage::Listed;
+        walking.is_invalid |= matches!(reply, StoreReply::Failed(_)) || self.now >= walking.requested_at + WALK_KEPT;
         if let StoreReply::Collected { runs, next } = reply
-            && !walking.is_void
+            && !walking.is_invalid
         {
             runs.into_iter().for_each(|run| walking.digest.add(run));
             if let Some(from) = next {
-                walking.stage = Stage::Listing;
+                walking.stage = WalkStage::Listing;
                 self.list_from(group, walk, from);
             }
         }

@@ -11,13 +11,13 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::NodeError;
-use super::late::pause;
 use super::memory::Load;
-use super::swap::Watch;
+use super::opener::backoff;
+use super::swap::SwapWatcher;
 use crate::config::NodeConfig;
 use crate::driver::{
-    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, IoEngine, Opened, Port, ThreadConfig,
-    WriteCache,
+    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, IoEngine, OpenedDevice, Port,
+    ThreadConfig, WriteCache,
 };
 use crate::host::HostStatus;
 use crate::store::{FormatParams, Identity, OpenError, Probe};
@@ -35,11 +35,11 @@ pub(crate) enum Phase {
     /// The device is already formatted, and its thread has not been started.
     Formatted(DeviceFile),
     /// The device's thread is formatting or recovering it.
-    Opening(DeviceThread, oneshot::Receiver<Opened>),
+    Opening(DeviceThread, oneshot::Receiver<OpenedDevice>),
     /// The device is being served.
     Running(DeviceThread),
     /// The device is no longer served. Holds the error until a retry has been scheduled.
-    Ended(Option<NodeError>),
+    Stopped(Option<NodeError>),
 }
 
 impl std::fmt::Debug for Phase {
@@ -49,7 +49,7 @@ impl std::fmt::Debug for Phase {
             Phase::Formatted(..) => "Formatted",
             Phase::Opening(..) => "Opening",
             Phase::Running(_) => "Running",
-            Phase::Ended(_) => "Ended",
+            Phase::Stopped(_) => "Ended",
         })
     }
 }
@@ -68,19 +68,19 @@ pub(crate) struct Device {
     pub(crate) write_cache: WriteCache,
     pub(crate) phase: Phase,
     /// Task that detects a different disk appearing at the device's path. Present while the device has a thread.
-    pub(crate) watch: Option<Watch>,
+    pub(crate) watch: Option<SwapWatcher>,
     /// Identity from the device's superblock, or `None` while it is unformatted.
     pub(crate) identity: Option<Identity>,
     /// Information from the device's thread, set once the device is open.
-    pub(crate) opened: Option<Opened>,
+    pub(crate) opened: Option<OpenedDevice>,
     /// Message of the error that stopped the device's thread.
-    pub(crate) trouble: Option<String>,
+    pub(crate) last_error: Option<String>,
     /// The most recent status received from the device's thread.
     pub(crate) last_status: Option<HostStatus>,
     /// Recent request counts of the device, used to divide the node's memory.
     pub(crate) load: Load,
     /// Time since which the device's thread has been unresponsive, or `None` if it responds.
-    pub(crate) silent_since: Option<tokio::time::Instant>,
+    pub(crate) unresponsive_since: Option<tokio::time::Instant>,
 }
 
 impl Device {
@@ -99,7 +99,7 @@ impl Device {
             volatile_cache: wanted.volatile_cache,
         };
         let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
-        let file = after_predecessor(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
+        let file = retry_while_in_use(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
         let geometry = file.geometry();
         let write_cache = file.write_cache();
@@ -119,14 +119,14 @@ impl Device {
                 superblock.check_level().map_err(|error| store_error(error.into()))?;
                 (Phase::Formatted(file), Some(superblock.identity))
             }
-            Probe::Foreign { words } => return Err(store_error(OpenError::Foreign { words })),
+            Probe::Foreign { description } => return Err(store_error(OpenError::Foreign { description })),
             Probe::Truncated { expected, found } => return Err(store_error(OpenError::Truncated { expected, found })),
-            Probe::Damaged { words } => return Err(store_error(OpenError::Damaged { words })),
+            Probe::Damaged { description } => return Err(store_error(OpenError::Damaged { description })),
         };
         tracing::info!(
             path = %path.display(), blocks = geometry.blocks, %write_cache, "device"
         );
-        if let Some(unused) = crate::store::Unused::of(geometry, identity) {
+        if let Some(unused) = crate::store::UnusedSpace::of(geometry, identity) {
             tracing::warn!(path = %path.display(), "{unused}");
         }
         if !has_direct_io {
@@ -157,10 +157,10 @@ impl Device {
             watch: None,
             identity,
             opened: None,
-            trouble: None,
+            last_error: None,
             last_status: None,
             load: Load::default(),
-            silent_since: None,
+            unresponsive_since: None,
         })
     }
 
@@ -174,7 +174,7 @@ impl Device {
 
     /// Whether the device has stopped with an error and no retry has been scheduled yet.
     fn has_failed(&self) -> bool {
-        matches!(&self.phase, Phase::Ended(Some(_)))
+        matches!(&self.phase, Phase::Stopped(Some(_)))
     }
 
     /// Whether the device failed before it was served, or the metadata service rejected it.
@@ -191,7 +191,7 @@ impl Device {
     /// at its path.
     pub(super) fn can_be_opened(&self) -> bool {
         let error = match &self.phase {
-            Phase::Ended(Some(NodeError::Ended { error, .. })) => Some(error),
+            Phase::Stopped(Some(NodeError::ThreadExited { error, .. })) => Some(error),
             _ => None,
         };
         matches!(error, Some(DriverError::Failed(_) | DriverError::Replaced))
@@ -201,17 +201,17 @@ impl Device {
     /// credential.
     pub(super) fn start(&mut self, config: &NodeConfig, port: &Port) {
         if let Phase::Blank(file) | Phase::Formatted(file) = &self.phase {
-            self.watch = Watch::begin(&self.path, file.file());
+            self.watch = SwapWatcher::begin(&self.path, file.file());
         }
-        self.phase = match std::mem::replace(&mut self.phase, Phase::Ended(None)) {
-            Phase::Blank(file) => match fresh(config.meta.identity().cluster()) {
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Stopped(None)) {
+            Phase::Blank(file) => match new_format_params(config.meta.identity().cluster()) {
                 Ok(params) => {
                     let device = params.device;
                     let incarnation = params.incarnation;
                     tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
                     start_thread(config, self.failures, (file, port), Some(params), None)
                 }
-                Err(error) => Phase::Ended(Some(error)),
+                Err(error) => Phase::Stopped(Some(error)),
             },
             Phase::Formatted(file) => {
                 let expect = self.identity.map(|identity| identity.device.uuid);
@@ -223,39 +223,39 @@ impl Device {
 
     /// Polls the device's thread, and updates `phase` if it has finished opening or has exited. Stops the thread if the
     /// disk was replaced.
-    pub(super) async fn look(&mut self) {
+    pub(super) async fn poll(&mut self) {
         if let Phase::Opening(thread, when_opened) = &mut self.phase {
             match when_opened.try_recv() {
                 Ok(opened) => {
                     self.opened = Some(opened);
                     self.served_since = Some(tokio::time::Instant::now());
                     self.identity = Some(opened.identity);
-                    self.meter(&opened);
-                    let phase = std::mem::replace(&mut self.phase, Phase::Ended(None));
+                    self.record_metrics(&opened);
+                    let phase = std::mem::replace(&mut self.phase, Phase::Stopped(None));
                     if let Phase::Opening(thread, _) = phase {
                         self.phase = Phase::Running(thread);
                     }
                 }
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Closed) => {
-                    let error = thread.ended().await.err().unwrap_or(DriverError::Panicked);
+                    let error = thread.join().await.err().unwrap_or(DriverError::Panicked);
                     self.end(error);
                 }
             }
         }
         if let Phase::Running(thread) = &mut self.phase {
-            let is_replaced = self.watch.as_ref().is_some_and(Watch::is_replaced);
-            match thread.try_ended() {
+            let is_replaced = self.watch.as_ref().is_some_and(SwapWatcher::is_replaced);
+            match thread.try_join() {
                 Some(_) if is_replaced => self.end(DriverError::Replaced),
                 Some(outcome) => self.end(outcome.err().unwrap_or(DriverError::Panicked)),
                 None if is_replaced => thread.stop(),
                 None => {}
             }
         }
-        self.watch.take_if(|_| matches!(self.phase, Phase::Ended(_)));
+        self.watch.take_if(|_| matches!(self.phase, Phase::Stopped(_)));
     }
 
-    fn meter(&self, opened: &Opened) {
+    fn record_metrics(&self, opened: &OpenedDevice) {
         let device = opened.identity.device.uuid.to_string();
         // A device that is reopened may get the other engine, so both series are set.
         for engine in [IoEngine::IoUring, IoEngine::Threads] {
@@ -274,11 +274,11 @@ impl Device {
 
     fn end(&mut self, error: DriverError) {
         // Omit the path: the metadata service truncates the message, and knows the path already.
-        self.trouble = Some(error.to_string());
+        self.last_error = Some(error.to_string());
         let path = self.path.clone();
         let error = match error {
             DriverError::Store(error) => NodeError::Store { path, error },
-            error => NodeError::Ended { path, error },
+            error => NodeError::ThreadExited { path, error },
         };
         tracing::error!("{error}");
         if let Some(opened) = &self.opened {
@@ -286,18 +286,21 @@ impl Device {
             let device = opened.identity.device.uuid.to_string();
             metrics::gauge!("cairn_node_device_failed", "device" => device).set(1.0);
         }
-        self.phase = Phase::Ended(Some(error));
+        self.phase = Phase::Stopped(Some(error));
     }
 
     /// Stops serving a device that the metadata service has rejected, since it may be served elsewhere. The node
     /// retries later.
-    pub(crate) fn refuse(&mut self, words: String) {
+    pub(crate) fn refuse(&mut self, description: String) {
         let path = self.path.clone();
-        let error = NodeError::Refused { path, words };
+        let error = NodeError::Refused {
+            path,
+            reason: description,
+        };
         tracing::error!("{error}");
         self.opened = None;
         // Dropping the thread's handle asks the thread to stop.
-        self.phase = Phase::Ended(Some(error));
+        self.phase = Phase::Stopped(Some(error));
     }
 }
 
@@ -309,7 +312,7 @@ fn start_thread(
     expect: Option<DeviceUuid>,
 ) -> Phase {
     if let Some(uuid) = format.as_ref().map(|params| params.device).or(expect) {
-        device_names::learn(
+        device_names::register(
             uuid,
             &device_names::name(&config.name, &device.path().to_string_lossy()),
         );
@@ -325,8 +328,8 @@ fn start_thread(
             background: config.background,
             store,
             driver: DriverLimits {
-                trial_pause: config.limits.retry_interval,
-                open_min: pause(config, failures),
+                disk_test_delay: config.limits.retry_interval,
+                open_min: backoff(config, failures),
                 ..config.limits.driver
             },
         },
@@ -334,12 +337,12 @@ fn start_thread(
     );
     match started {
         Ok((thread, when_opened)) => Phase::Opening(thread, when_opened),
-        Err(error) => Phase::Ended(Some(NodeError::System(error))),
+        Err(error) => Phase::Stopped(Some(NodeError::System(error))),
     }
 }
 
 /// Returns the format parameters for a new device, with a random UUID and incarnation.
-fn fresh(cluster: ClusterId) -> Result<FormatParams, NodeError> {
+fn new_format_params(cluster: ClusterId) -> Result<FormatParams, NodeError> {
     Ok(FormatParams {
         cluster,
         device: DeviceUuid(random()?),
@@ -357,7 +360,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], NodeError> {
 }
 
 /// Checks that no two of the node's devices have the same UUID.
-pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
+pub(super) fn check_unique_uuids(devices: &[Device]) -> Result<(), NodeError> {
     let formatted = devices
         .iter()
         .filter_map(|device| Some((device, device.identity.as_ref()?)));
@@ -367,7 +370,7 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
             let one = other.path.display();
             let two = device.path.display();
             if identity.device.uuid == other_identity.device.uuid {
-                return Err(NodeError::Together(format!(
+                return Err(NodeError::DuplicateDevice(format!(
                     "{one} and {two} say to be the same device, {}: one is a copy of the other; take the copy away",
                     identity.device.uuid
                 )));
@@ -380,18 +383,18 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
 
 /// Returns the first device's error if all devices have failed for good, so that the node must exit. A device that is
 /// already being retried is retried indefinitely.
-pub(super) fn nothing_left(devices: &mut [Device]) -> Option<NodeError> {
+pub(super) fn error_if_all_failed(devices: &mut [Device]) -> Option<NodeError> {
     let is_over = |device: &Device| match device.phase {
         // A rejection by the metadata service never makes the node exit.
-        Phase::Ended(Some(NodeError::Refused { .. })) => false,
-        Phase::Ended(Some(_)) => device.failures == 0,
+        Phase::Stopped(Some(NodeError::Refused { .. })) => false,
+        Phase::Stopped(Some(_)) => device.failures == 0,
         _ => false,
     };
     if !devices.iter().all(is_over) {
         return None;
     }
     devices.iter_mut().find_map(|device| match &mut device.phase {
-        Phase::Ended(error) => error.take(),
+        Phase::Stopped(error) => error.take(),
         _ => None,
     })
 }
@@ -408,12 +411,12 @@ pub(super) fn bind_port(config: &NodeConfig) -> Result<Port, NodeError> {
     let address = config.listen;
     let bind = || Port::bind(address, config.meta.identity(), config.limits.driver);
     let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    after_predecessor(PREDECESSOR_BOUND, bind, in_use).map_err(|error| NodeError::Listen { address, error })
+    retry_while_in_use(PREDECESSOR_BOUND, bind, in_use).map_err(|error| NodeError::Listen { address, error })
 }
 
 /// Calls `attempt`, and retries for up to `timeout` while its error satisfies `in_use`.
 #[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
-fn after_predecessor<T, E>(
+fn retry_while_in_use<T, E>(
     timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, E>,
     in_use: impl Fn(&E) -> bool,
@@ -433,15 +436,15 @@ mod tests {
 
     #[test]
     fn what_is_let_go_of_soon_is_waited_for_and_other_errors_are_not() {
-        let mut answers = [Err("in use"), Err("in use"), Ok(7), Err("asked once too often")].into_iter();
+        let mut results = [Err("in use"), Err("in use"), Ok(7), Err("asked once too often")].into_iter();
         let in_use = |error: &&str| *error == "in use";
         assert_eq!(
-            after_predecessor(PREDECESSOR_BOUND, || answers.next().unwrap(), in_use),
+            retry_while_in_use(PREDECESSOR_BOUND, || results.next().unwrap(), in_use),
             Ok(7)
         );
-        let mut answers = [Err("broken"), Ok(7)].into_iter();
+        let mut results = [Err("broken"), Ok(7)].into_iter();
         assert_eq!(
-            after_predecessor(PREDECESSOR_BOUND, || answers.next().unwrap(), in_use),
+            retry_while_in_use(PREDECESSOR_BOUND, || results.next().unwrap(), in_use),
             Err("broken")
         );
     }

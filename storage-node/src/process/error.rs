@@ -34,7 +34,7 @@ pub enum NodeError {
     },
     /// Two of the node's devices have the same UUID, so one is a copy of the other.
     #[error("{0}")]
-    Together(String),
+    DuplicateDevice(String),
     /// Listening on an address failed.
     #[error("can't listen on {address} ({error}): choose another address, or end what uses it")]
     Listen {
@@ -47,17 +47,17 @@ pub enum NodeError {
     Metrics(#[source] MetricsError),
     /// A device's thread has exited. The node returns this error only if no other device is left.
     #[error("the device {} is not served any more: {error}", path.display())]
-    Ended {
+    ThreadExited {
         path: PathBuf,
         #[source]
         error: DriverError,
     },
     /// The metadata service refused to register the device. The node logs this and continues.
-    #[error("the metadata servers refuse the device {}: {words}", path.display())]
+    #[error("the metadata servers refuse the device {}: {reason}", path.display())]
     Refused {
         path: PathBuf,
         /// Reason given by the metadata service.
-        words: String,
+        reason: String,
     },
     /// The operating system failed to provide random bytes or a thread.
     #[error("the operating system refuses what a node needs: {0}")]

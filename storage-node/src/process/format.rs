@@ -15,7 +15,7 @@ use crate::store::{FormatParams, Identity, OpenError, Probe};
 
 /// The existing content that formatting a device would destroy.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Loss {
+pub enum ExistingContent {
     /// The device is blank, so nothing would be lost.
     Nothing,
     /// The device holds a Cairn store with the given identity.
@@ -23,13 +23,13 @@ pub enum Loss {
     /// The device holds foreign data, or a Cairn store whose identity can no longer be read.
     Other {
         /// Human-readable description of the content, such as `a partition table (GPT)`.
-        words: String,
+        description: String,
     },
 }
 
 /// Result of formatting or clearing a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Formatted {
+pub enum FormatOutcome {
     /// The device was formatted for the cluster, with the given identity.
     Device(Identity),
     /// The device was made blank. The node that it is given to will format it for its own cluster.
@@ -41,7 +41,7 @@ pub enum Formatted {
 pub struct FormatPlan {
     device: DeviceFile,
     path: PathBuf,
-    loss: Loss,
+    loss: ExistingContent,
     /// Whether the device holds the remains of an interrupted format.
     is_unfinished: bool,
 }
@@ -65,14 +65,14 @@ impl FormatPlan {
         let found = device.probe().map_err(of_device)?;
         let is_unfinished = found == Probe::Unfinished;
         let loss = match found {
-            Probe::Blank | Probe::Unfinished => Loss::Nothing,
-            Probe::Cairn(superblock) => Loss::Device(superblock.identity),
-            Probe::Foreign { words } => Loss::Other { words },
-            Probe::Truncated { .. } => Loss::Other {
-                words: "a device of Cairn that has lost its end".to_string(),
+            Probe::Blank | Probe::Unfinished => ExistingContent::Nothing,
+            Probe::Cairn(superblock) => ExistingContent::Device(superblock.identity),
+            Probe::Foreign { description } => ExistingContent::Other { description },
+            Probe::Truncated { .. } => ExistingContent::Other {
+                description: "a device of Cairn that has lost its end".to_string(),
             },
-            Probe::Damaged { words } => Loss::Other {
-                words: format!("a device of Cairn that is damaged ({words})"),
+            Probe::Damaged { description } => ExistingContent::Other {
+                description: format!("a device of Cairn that is damaged ({description})"),
             },
         };
         Ok(FormatPlan {
@@ -84,7 +84,7 @@ impl FormatPlan {
     }
 
     /// Returns the content that formatting would destroy.
-    pub fn loss(&self) -> &Loss {
+    pub fn loss(&self) -> &ExistingContent {
         &self.loss
     }
 
@@ -99,10 +99,10 @@ impl FormatPlan {
     ///
     /// # Errors
     /// An I/O operation or system call fails. The device may then be partly written.
-    pub fn format(self, cluster: ClusterId) -> Result<Formatted, NodeError> {
+    pub fn format(self, cluster: ClusterId) -> Result<FormatOutcome, NodeError> {
         let mut incarnation = Incarnation(u64::from_le_bytes(random()?).max(1));
         let mut device = DeviceUuid(random()?);
-        if let Loss::Device(former) = &self.loss {
+        if let ExistingContent::Device(former) = &self.loss {
             device = former.device.uuid;
             if incarnation == former.device.incarnation {
                 incarnation = Incarnation((incarnation.0 ^ 1).max(2));
@@ -117,33 +117,39 @@ impl FormatPlan {
         let path = self.path;
         let formatted = driver::format(self.device, params).map_err(|error| match error {
             DriverError::Store(error) => NodeError::Store { path, error },
-            DriverError::Io { doing, error } => NodeError::Device {
+            DriverError::Io {
+                operation: doing,
+                error,
+            } => NodeError::Device {
                 path,
-                error: driver::DeviceError::Io { doing, error },
+                error: driver::DeviceError::Io {
+                    operation: doing,
+                    error,
+                },
             },
-            error => NodeError::Ended { path, error },
+            error => NodeError::ThreadExited { path, error },
         });
-        formatted.map(Formatted::Device)
+        formatted.map(FormatOutcome::Device)
     }
 
     /// Makes the device blank. The caller must have confirmed the [`loss`](Self::loss).
     ///
     /// # Errors
     /// An I/O operation fails. The device may then be partly cleared.
-    pub fn clear(self) -> Result<Formatted, NodeError> {
+    pub fn clear(self) -> Result<FormatOutcome, NodeError> {
         let path = self.path;
-        if self.loss != Loss::Nothing || self.is_unfinished {
+        if self.loss != ExistingContent::Nothing || self.is_unfinished {
             self.device.clear().map_err(|error| NodeError::Device {
                 path: path.clone(),
                 error,
             })?;
         }
         match self.device.probe() {
-            Ok(Probe::Blank) => Ok(Formatted::Blank),
+            Ok(Probe::Blank) => Ok(FormatOutcome::Blank),
             Ok(_) => Err(NodeError::Store {
                 path,
                 error: OpenError::Damaged {
-                    words: "it does not keep what is written to it".to_string(),
+                    description: "it does not keep what is written to it".to_string(),
                 },
             }),
             Err(error) => Err(NodeError::Device { path, error }),
@@ -162,8 +168,8 @@ mod tests {
 
     fn formatted(path: &Path, cluster: ClusterId) -> Identity {
         match FormatPlan::open(path, SIZE).unwrap().format(cluster).unwrap() {
-            Formatted::Device(identity) => identity,
-            Formatted::Blank => panic!("it was formatted"),
+            FormatOutcome::Device(identity) => identity,
+            FormatOutcome::Blank => panic!("it was formatted"),
         }
     }
 
@@ -173,7 +179,7 @@ mod tests {
         let path = dir.path().join("device");
         let first = formatted(&path, ONE);
         let plan = FormatPlan::open(&path, None).unwrap();
-        assert_eq!(plan.loss(), &Loss::Device(first));
+        assert_eq!(plan.loss(), &ExistingContent::Device(first));
         let locked = FormatPlan::open(&path, None);
         assert!(matches!(
             locked,
@@ -202,13 +208,13 @@ mod tests {
         formatted(&path, ONE);
         assert_eq!(
             FormatPlan::open(&path, None).unwrap().clear().unwrap(),
-            Formatted::Blank
+            FormatOutcome::Blank
         );
-        assert_eq!(FormatPlan::open(&path, None).unwrap().loss(), &Loss::Nothing);
+        assert_eq!(FormatPlan::open(&path, None).unwrap().loss(), &ExistingContent::Nothing);
         std::fs::write(&path, vec![7; 2 << 20]).unwrap();
         let plan = FormatPlan::open(&path, None).unwrap();
-        assert!(matches!(plan.loss(), Loss::Other { .. }));
+        assert!(matches!(plan.loss(), ExistingContent::Other { .. }));
         plan.clear().unwrap();
-        assert_eq!(FormatPlan::open(&path, None).unwrap().loss(), &Loss::Nothing);
+        assert_eq!(FormatPlan::open(&path, None).unwrap().loss(), &ExistingContent::Nothing);
     }
 }

@@ -25,11 +25,11 @@ const LOAD_PARTS: u64 = 64;
 
 /// Returns the machine's total memory, or the limit of this process's cgroup if that is lower. Returns `None` if it
 /// cannot be determined.
-pub fn of_host() -> Option<ByteSize> {
-    of_system(Path::new("/"))
+pub fn host_memory() -> Option<ByteSize> {
+    system_memory(Path::new("/"))
 }
 
-fn of_system(root: &Path) -> Option<ByteSize> {
+fn system_memory(root: &Path) -> Option<ByteSize> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let info = read(Path::new("proc/meminfo"));
     let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:"));
@@ -47,10 +47,10 @@ fn of_system(root: &Path) -> Option<ByteSize> {
     Some(ByteSize(bytes))
 }
 
-/// Returns the default memory budget of a node: a quarter of [`of_host`], but at least the minimum for `devices`
+/// Returns the default memory budget of a node: a quarter of [`host_memory`], but at least the minimum for `devices`
 /// devices.
-pub fn by_default(devices: usize) -> ByteSize {
-    let part = of_host().map_or(0, |host| host.0 / HOST_PARTS);
+pub fn default_budget(devices: usize) -> ByteSize {
+    let part = host_memory().map_or(0, |host| host.0 / HOST_PARTS);
     ByteSize(part.max(DEVICE_MEMORY_MIN.0 * devices as u64))
 }
 
@@ -110,7 +110,7 @@ impl Load {
 
 /// Divides `memory` among the running devices by load, and sends each its share. `places` is the number of configured
 /// devices; each that is not running keeps an even share for when it opens.
-pub(super) fn share_out(memory: ByteSize, places: usize, devices: &mut [Device]) {
+pub(super) fn distribute(memory: ByteSize, places: usize, devices: &mut [Device]) {
     let even = even_share(memory, places);
     let mut served = Vec::new();
     for device in devices {
@@ -208,7 +208,7 @@ mod tests {
             let path = root.path().join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
-            of_system(root.path()).map(|bytes| bytes.0)
+            system_memory(root.path()).map(|bytes| bytes.0)
         };
         assert_eq!(with("proc/self/cgroup", "4:memory:/old\n0::/a/b\n"), None);
         assert_eq!(

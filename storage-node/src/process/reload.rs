@@ -9,18 +9,18 @@ use std::path::Path;
 use tokio::sync::{mpsc, watch};
 
 use super::device::{Device, Phase};
-use super::{Node, NodeError, check, late};
+use super::{Node, NodeError, check, opener};
 use crate::config::{DEVICES_MAX, DeviceConfig, NodeConfig};
 
 /// State for reloading the node's configuration at run time.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
-    wanted: Option<watch::Receiver<NodeConfig>>,
+pub(super) struct ReloadState {
+    updates: Option<watch::Receiver<NodeConfig>>,
     /// Indexes in `NodeConfig::devices` whose device has been removed.
     vacant: BTreeSet<usize>,
 }
 
-/// Validates `new` as a replacement for the configuration `old`, before it is sent to [`Node::follow`]. May block on
+/// Validates `new` as a replacement for the configuration `old`, before it is sent to [`Node::watch_config`]. May block on
 /// the file system.
 ///
 /// # Errors
@@ -48,14 +48,14 @@ fn find<'a>(devices: &'a [DeviceConfig], path: &Path) -> Option<&'a DeviceConfig
 
 impl Node {
     /// Subscribes the node to configuration updates. At its next heartbeat it applies `devices`, `background` and
-    /// `memory` from each configuration sent on `wanted`. The sender must call [`check_change`] first.
-    pub fn follow(&mut self, wanted: watch::Receiver<NodeConfig>) {
-        self.changes.wanted = Some(wanted);
+    /// `memory` from each configuration sent on `updates`. The sender must call [`check_change`] first.
+    pub fn watch_config(&mut self, wanted: watch::Receiver<NodeConfig>) {
+        self.changes.updates = Some(wanted);
     }
 
     /// Applies the newest configuration. Returns whether the list of devices has changed.
     pub(super) fn reload(&mut self) -> bool {
-        let wanted = self.changes.wanted.as_mut().map(watch::Receiver::borrow_and_update);
+        let wanted = self.changes.updates.as_mut().map(watch::Receiver::borrow_and_update);
         let Some(wanted) = wanted.filter(watch::Ref::has_changed).map(|wanted| wanted.clone()) else {
             return false;
         };
@@ -67,24 +67,24 @@ impl Node {
             }
         }
         self.config.memory = wanted.memory;
-        let has_lost = self.take_out(&wanted.devices);
-        let has_gained = self.put_in(&wanted.devices);
+        let has_lost = self.remove_devices(&wanted.devices);
+        let has_gained = self.add_devices(&wanted.devices);
         if has_lost || has_gained {
-            self.look_for_missing();
+            self.retry_missing();
         }
         has_lost || has_gained
     }
 
     /// Returns the indexes in `NodeConfig::devices` that are not vacant.
-    pub(super) fn places(&self) -> Vec<usize> {
+    pub(super) fn occupied_indexes(&self) -> Vec<usize> {
         (0..self.config.devices.len())
             .filter(|place| !self.changes.vacant.contains(place))
             .collect()
     }
 
-    fn take_out(&mut self, wanted: &[DeviceConfig]) -> bool {
+    fn remove_devices(&mut self, wanted: &[DeviceConfig]) -> bool {
         let vacant = self.changes.vacant.len();
-        for place in self.places() {
+        for place in self.occupied_indexes() {
             let own = &self.config.devices[place];
             let path = own.path.display();
             match find(wanted, &own.path) {
@@ -101,9 +101,9 @@ impl Node {
         self.changes.vacant.len() > vacant
     }
 
-    fn put_in(&mut self, wanted: &[DeviceConfig]) -> bool {
+    fn add_devices(&mut self, wanted: &[DeviceConfig]) -> bool {
         let own: Vec<DeviceConfig> = self
-            .places()
+            .occupied_indexes()
             .iter()
             .map(|place| self.config.devices[*place].clone())
             .collect();
@@ -114,16 +114,16 @@ impl Node {
                 None => self.config.devices.push(device.clone()),
             }
         }
-        self.places().len() > own.len()
+        self.occupied_indexes().len() > own.len()
     }
 
     /// Restarts the attempts to open all missing devices. Replacing the channel cancels the old attempts, so none of
     /// them can deliver a device that was removed.
-    fn look_for_missing(&mut self) {
-        (self.found, self.late) = mpsc::channel(DEVICES_MAX);
-        let is_at = |device: &Device, place| device.index == place && !matches!(device.phase, Phase::Ended(None));
-        let mut missing = self.places();
+    fn retry_missing(&mut self) {
+        (self.late_sender, self.late_devices) = mpsc::channel(DEVICES_MAX);
+        let is_at = |device: &Device, place| device.index == place && !matches!(device.phase, Phase::Stopped(None));
+        let mut missing = self.occupied_indexes();
         missing.retain(|place| !self.devices.iter().any(|device| is_at(device, *place)));
-        late::open_now(&self.config, &missing, &self.found);
+        opener::open_now(&self.config, &missing, &self.late_sender);
     }
 }

@@ -15,36 +15,36 @@ pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// Identity of a disk (its device number) or a file (its file system and inode). A disk keeps it when its node in
 /// `/dev` is recreated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Medium {
+pub(super) enum DiskIdentity {
     Disk(u64),
     File(u64, u64),
 }
 
-impl Medium {
-    fn of(metadata: &Metadata) -> Medium {
+impl DiskIdentity {
+    fn of(metadata: &Metadata) -> DiskIdentity {
         match metadata.file_type().is_block_device() {
-            true => Medium::Disk(metadata.rdev()),
-            false => Medium::File(metadata.dev(), metadata.ino()),
+            true => DiskIdentity::Disk(metadata.rdev()),
+            false => DiskIdentity::File(metadata.dev(), metadata.ino()),
         }
     }
 
     /// Returns the identity of the disk or file now at `path`, if there is one.
-    pub(super) async fn at(path: &Path) -> Option<Medium> {
-        Some(Medium::of(&tokio::fs::metadata(path).await.ok()?))
+    pub(super) async fn at(path: &Path) -> Option<DiskIdentity> {
+        Some(DiskIdentity::of(&tokio::fs::metadata(path).await.ok()?))
     }
 }
 
 /// Background task that watches an open device's path for a replacement disk. It keeps the device open, so it must be
 /// dropped before the device is reopened.
 #[derive(Debug)]
-pub(crate) struct Watch(JoinHandle<()>);
+pub(crate) struct SwapWatcher(JoinHandle<()>);
 
-impl Watch {
+impl SwapWatcher {
     /// Starts watching `path`, which is open as `file`. Requires a tokio runtime. Returns `None` if the process is out
     /// of file descriptors.
-    pub(super) fn begin(path: &Path, file: &File) -> Option<Watch> {
+    pub(super) fn begin(path: &Path, file: &File) -> Option<SwapWatcher> {
         let file = file.try_clone().ok()?;
-        Some(Watch(tokio::spawn(until_replaced(path.to_path_buf(), file))))
+        Some(SwapWatcher(tokio::spawn(until_replaced(path.to_path_buf(), file))))
     }
 
     /// Whether the original disk is gone and a different one is at its path.
@@ -53,18 +53,18 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for SwapWatcher {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 async fn until_replaced(path: PathBuf, file: File) {
-    let own = file.metadata().ok().map(|it| Medium::of(&it));
+    let own = file.metadata().ok().map(|it| DiskIdentity::of(&it));
     let file = std::sync::Arc::new(file);
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
-        if Medium::at(&path).await.is_none_or(|there| Some(there) == own) {
+        if DiskIdentity::at(&path).await.is_none_or(|there| Some(there) == own) {
             continue;
         }
         // Keep a device that still works, even if its path has changed: it may hold the last copy of some data.

@@ -30,9 +30,9 @@ use cairn_proto::message::*;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::{BlockRange, ByteSize};
 use cairn_trust::rustls::{ClientConnection, StreamOwned};
-use cairn_trust::tls::{Expect, client_config, server_name};
+use cairn_trust::tls::{ServerIdentity, client_config, server_name};
 use cairn_trust::{Credential, Identity};
-use cairn_wire::local::names_at;
+use cairn_wire::local::socket_names;
 use tokio::sync::oneshot;
 
 use super::*;
@@ -266,7 +266,7 @@ impl Client {
     }
 
     fn connect_as(address: SocketAddr, who: &Identity) -> Client {
-        let config = client_config(&HOST, &who.key(), Expect::Keys(vec![HOST.key().fingerprint]));
+        let config = client_config(&HOST, &who.key(), ServerIdentity::Keys(vec![HOST.key().fingerprint]));
         let mut session = ClientConnection::new(Arc::new(config), server_name()).unwrap();
         let mut socket = tcp(address);
         session.complete_io(&mut socket).unwrap();
@@ -279,7 +279,7 @@ impl Client {
 
     /// The way that clients on the same machine take.
     fn connect_locally(address: SocketAddr) -> Client {
-        let socket = UnixStream::connect_addr(&names_at(address)[0]).unwrap();
+        let socket = UnixStream::connect_addr(&socket_names(address)[0]).unwrap();
         socket.set_read_timeout(Some(ANSWER_BOUND)).unwrap();
         Client::over(socket)
     }
@@ -392,7 +392,7 @@ impl Client {
             group: GroupIndex(0),
             layer: Layer(0),
             range,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         }));
         let Message::ReadAnswer(answer) = answer else {
             panic!("{answer:?}")
@@ -434,7 +434,7 @@ fn write(generation: u32, seq: u64, range: BlockRange, fill: u8) -> Message {
         version: Version::new(holder(generation).generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
-        puts_back: false,
+        is_undo: false,
     })
 }
 

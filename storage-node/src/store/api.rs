@@ -1,7 +1,7 @@
 //! Requests, responses, errors and actions of the store.
 
 use bytes::Bytes;
-pub use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
+pub use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksums;
 use cairn_proto::disk::{DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
@@ -9,8 +9,8 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
 pub use crate::store::background::scrub::{DamagedBlock, DamagedMetadata, MetadataKind};
-pub use crate::store::background::window::Why;
-pub use crate::store::format::note::{Note, Subject};
+pub use crate::store::background::window::DamageCause;
+pub use crate::store::format::note::{Note, NoteSubject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 
 /// Id that matches a response to its request. Chosen by the caller; must be unique among the requests in flight.
@@ -44,7 +44,7 @@ pub enum StoreRequest {
     },
     /// Removes the seal (highest generation seen), note and view table of a deleted volume, provided that this device
     /// has no replica of it.
-    ForgetSeal { volume: VolumeId },
+    RemoveSeal { volume: VolumeId },
     /// Creates the replica of a group if it does not exist, and sets its role. Writes never create a replica
     /// implicitly.
     CreateReplica {
@@ -58,7 +58,7 @@ pub enum StoreRequest {
     },
     /// Stores a note (an opaque metadata blob) about the cluster or a sealed volume, unless a newer note is already
     /// stored.
-    KeepNote { subject: Subject, note: Note },
+    PutNote { subject: NoteSubject, note: Note },
     /// Drops a group's replica. The replica disappears once the request is durable. Its space is reclaimed in the
     /// background, and a new replica of the group is refused until that has finished. Seals are kept. Has no effect if
     /// a later configuration has meanwhile assigned the replica to this device.
@@ -71,13 +71,13 @@ pub enum StoreRequest {
     /// is reclaimed in the background. The caller must order this request relative to other requests for the volume. A
     /// replica that is inconsistent with the new table is marked as lost, unless the table has a lower revision, in
     /// which case the request is refused.
-    Views {
+    SetViews {
         /// Volume that the table belongs to. It need not have a replica on this device.
         volume: VolumeId,
         table: StampedTable,
         /// For each listed group, the version through which its replica is now synced. Groups without a replica on this
         /// device are ignored.
-        whole: Vec<(GroupIndex, Version)>,
+        synced_through: Vec<(GroupIndex, Version)>,
         /// Whether to start a checkpoint of everything durable so far. The response does not wait for the checkpoint.
         wants_checkpoint: bool,
     },
@@ -104,7 +104,7 @@ pub enum StoreRequest {
         content: WriteContent,
         /// Whether this write undoes a refused write by restoring the previous content. Such a write may use the space
         /// reserved for overwrites.
-        puts_back: bool,
+        is_undo: bool,
     },
     /// Writes blocks copied from another replica, each with its own version.
     Copy {
@@ -120,7 +120,7 @@ pub enum StoreRequest {
         /// Content of the `Data` blocks, in order and block-aligned.
         bytes: Bytes,
         /// Condition under which a copied block replaces the existing one.
-        apply: Apply,
+        apply: ApplyMode,
     },
     /// Copies a hole (a range of absent or zero blocks) from another replica, without transferring data.
     CopyHole {
@@ -133,7 +133,7 @@ pub enum StoreRequest {
         /// New state of every block of the range: `Absent` or `Zero`. Version zero is allowed and means never written.
         block: BlockState,
         /// Condition under which the hole replaces an existing block.
-        apply: Apply,
+        apply: ApplyMode,
     },
     /// Reads a range of at most 256 blocks.
     Read {

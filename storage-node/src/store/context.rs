@@ -10,9 +10,9 @@ use cairn_proto::level::Level;
 use crate::store::api::StoreError;
 use crate::store::format::superblock::Identity;
 use crate::store::index::chunk::ChunkKey;
-use crate::store::index::load::For;
-use crate::store::index::shown::Missing;
-use crate::store::index::{Effects, Index, Unknown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::visible::MissingParts;
+use crate::store::index::{Effects, Index, MissingPart};
 use crate::store::io::Io;
 use crate::store::limits::{MAP_MEMORY_UNCOUNTED, StoreLimits};
 use crate::store::space::SpaceMap;
@@ -34,19 +34,23 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Starts loading the index parts in `unknown`. Returns `true` if there was nothing to load. Fails if loading one
+    /// Starts loading the index parts in `parts`. Returns `true` if there was nothing to load. Fails if loading one
     /// of them has failed since the request was last evaluated.
-    pub(crate) fn load(&mut self, unknown: impl IntoIterator<Item = Unknown>, purpose: For) -> Result<bool, DiskError> {
+    pub(crate) fn load(
+        &mut self,
+        unknown: impl IntoIterator<Item = MissingPart>,
+        purpose: RequestKind,
+    ) -> Result<bool, DiskError> {
         self.index.load(unknown, purpose, &mut self.space, &mut self.io)
     }
 
     /// Starts loading the index parts that a request is missing, and pins them in memory until the request is retried.
     /// Fails if a part is lost or unreadable.
-    pub(crate) fn fetch(&mut self, missing: Missing, purpose: For) -> Result<(), StoreError> {
-        if missing.unknown.contains(&Unknown::Broken) {
+    pub(crate) fn fetch(&mut self, missing: MissingParts, purpose: RequestKind) -> Result<(), StoreError> {
+        if missing.parts.contains(&MissingPart::Lost) {
             return Err(StoreError::IndexDamaged);
         }
-        self.load(missing.unknown, purpose).map_err(StoreError::Unreadable)?;
+        self.load(missing.parts, purpose).map_err(StoreError::Unreadable)?;
         self.index.pin(purpose, missing.pins);
         Ok(())
     }
@@ -59,8 +63,8 @@ impl Context {
     }
 
     /// Applies the `effects` of an index change (blocks used and freed) to the free-space map.
-    pub(crate) fn settle(&mut self, effects: Effects) {
-        self.io.counters.blocks_freed += self.space.settle(effects);
+    pub(crate) fn apply_effects(&mut self, effects: Effects) {
+        self.io.counters.blocks_freed += self.space.apply_effects(effects);
     }
 
     /// Records that `block` of chunk `key` does not match its checksum or cannot be read.

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use cairn_proto::disk::{DiskDone, DiskError};
+use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::ids::{GroupId, Version};
 use cairn_proto::level::Level;
 use cairn_proto::time::Time;
@@ -15,14 +15,14 @@ use crate::store::background::scrub::Scrub;
 use crate::store::background::window::Walker;
 use crate::store::commit::LogPosition;
 use crate::store::commit::batch::Log;
-use crate::store::commit::checkpoint::{Checkpoints, FoundCheckpoint};
+use crate::store::commit::checkpoint::{Checkpoints, RecoveredCheckpoint};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
-use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, For, LoadKey};
+use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, LoadKey, RequestKind};
 use crate::store::io::Purpose;
 use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
 use crate::store::read::{CollectRequest, Reads};
-use crate::store::space::{PageRead, RoomFor};
+use crate::store::space::{PageRead, PreallocReason};
 use crate::store::status::LostParts;
 
 /// Error with which the store stops when its index is inconsistent: `EUCLEAN`, "structure needs cleaning".
@@ -60,11 +60,11 @@ pub(crate) struct Engine {
     scrub: Scrub,
     compaction: Compaction,
     reclaim: Reclaim,
-    opening: Opening,
+    opening: OpenStage,
     /// Parts of the index that were found lost during recovery.
     lost_parts: LostParts,
     /// Time of the latest event, if `pump` has not yet checked for new work since. Otherwise `None`.
-    stirred: Option<Time>,
+    pump_due_at: Option<Time>,
     /// Background eviction after the memory limit was lowered: the time of the next step, and the maximum number of
     /// steps left.
     shrinking: Option<(Time, usize)>,
@@ -72,10 +72,10 @@ pub(crate) struct Engine {
 
 /// Step between log replay and serving requests that the engine is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Opening {
+enum OpenStage {
     /// Waiting for the file system to preallocate space for the log and a checkpoint. Holds the location of the unused
     /// checkpoint header to erase, if any.
-    Room(Option<u64>),
+    Preallocate(Option<u64>),
     /// Waiting for the flush that makes the recovered state durable; nothing is written before it. Holds the location
     /// of the unused checkpoint header to erase, if any.
     Flush(Option<u64>),
@@ -89,16 +89,16 @@ enum Opening {
 
 /// State that recovery has reconstructed from the device, from which the engine starts.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct RecoveredState {
     pub(crate) cx: Context,
     pub(crate) log: LogPosition,
-    pub(crate) checkpoint: FoundCheckpoint,
+    pub(crate) checkpoint: RecoveredCheckpoint,
     pub(crate) scrub: Scrub,
     pub(crate) lost_parts: LostParts,
 }
 
 impl Engine {
-    pub(crate) fn new(found: Found) -> Engine {
+    pub(crate) fn new(found: RecoveredState) -> Engine {
         Engine {
             cx: found.cx,
             log: Log::new(found.log),
@@ -107,9 +107,9 @@ impl Engine {
             scrub: found.scrub,
             compaction: Compaction::default(),
             reclaim: Reclaim::default(),
-            opening: Opening::Batch,
+            opening: OpenStage::Batch,
             lost_parts: found.lost_parts,
-            stirred: None,
+            pump_due_at: None,
             shrinking: None,
         }
     }
@@ -117,8 +117,8 @@ impl Engine {
     /// Starts the final steps of opening, which write to the device. `erase` is the location of the checkpoint header
     /// that recovery did not choose, if any.
     pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
-        if self.cx.limits.takes_room && !self.cx.space.limit_to_room() {
-            self.opening = Opening::Room(erase);
+        if self.cx.limits.preallocates && !self.cx.space.limit_to_preallocated() {
+            self.opening = OpenStage::Preallocate(erase);
         } else {
             self.make_durable(now, erase);
         }
@@ -129,8 +129,8 @@ impl Engine {
     /// written, would leave the device without a checkpoint, or with a record whose predecessor is missing.
     fn make_durable(&mut self, now: Time, erase: Option<u64>) {
         if self.cx.has_volatile_cache {
-            self.opening = Opening::Flush(erase);
-            self.cx.io.begin_flush(Purpose::BelievedFlush);
+            self.opening = OpenStage::Flush(erase);
+            self.cx.io.begin_flush(Purpose::RecoveryFlush);
         } else {
             self.end_recovery(now, erase);
         }
@@ -138,17 +138,17 @@ impl Engine {
 
     fn end_recovery(&mut self, now: Time, erase: Option<u64>) {
         self.balance_map();
-        if !self.cx.space.is_at_hand(0) {
-            self.opening = Opening::Map(erase);
+        if !self.cx.space.is_available(0) {
+            self.opening = OpenStage::Map(erase);
             return;
         }
-        self.opening = Opening::Batch;
+        self.opening = OpenStage::Batch;
         self.log.end_recovery(now, &mut self.cx, &self.checkpoints, erase);
     }
 
     /// Whether opening has finished, so that requests are served.
     pub(crate) fn is_open(&self) -> bool {
-        self.opening == Opening::Done
+        self.opening == OpenStage::Done
     }
 
     pub(crate) fn lost_parts(&self) -> &LostParts {
@@ -192,7 +192,7 @@ impl Engine {
             StoreRequest::Compact { from } => {
                 // Merge first: blocks replaced by buffered changes are invisible to compaction, and would keep regions
                 // from becoming free.
-                if self.compaction.begins_round(from) && cx.index.changes_buffered() > 0 {
+                if self.compaction.starts_new_scan(from) && cx.index.changes_buffered() > 0 {
                     self.log.merges.begin_pass();
                 }
                 self.compaction.submit(cx, checkpoints, ticket, from);
@@ -209,22 +209,22 @@ impl Engine {
                 self.compaction
                     .submit_read(cx, checkpoints, ticket, at, (&blocks, bytes));
             }
-            request @ StoreRequest::Views {
+            request @ StoreRequest::SetViews {
                 wants_checkpoint: true, ..
             } => {
-                checkpoints.want_up_to(self.log.position().seq);
+                checkpoints.request_up_to(self.log.position().seq);
                 self.log.submit(cx, now, ticket, request);
             }
             request => self.log.submit(cx, now, ticket, request),
         }
-        self.stirred = Some(now);
+        self.pump_due_at = Some(now);
     }
 
     /// Dispatches a completed disk operation to the component that issued it.
-    pub(crate) fn handle_disk(&mut self, now: Time, done: DiskDone) {
+    pub(crate) fn handle_disk(&mut self, now: Time, done: DiskCompletion) {
         let cx = &mut self.cx;
         let checkpoints = &mut self.checkpoints;
-        let purpose = cx.io.ended(&done);
+        let purpose = cx.io.complete(&done);
         match purpose {
             Purpose::Read(read, piece) => self.reads.piece_read(cx, read, piece, done.result),
             Purpose::ReadBlock(read, piece, block) => self.reads.block_read(cx, read, piece, block, done.result),
@@ -238,18 +238,18 @@ impl Engine {
                     cx.index.set_has_orphans(true);
                 }
             }
-            Purpose::Mend => self.scrub.mends.write_done(cx, done.result.is_ok()),
+            Purpose::SuperblockWrite => self.scrub.superblock_rewrites.write_done(cx, done.result.is_ok()),
             purpose => match done.result {
                 Ok(_) if cx.io.failed().is_some() => {}
-                Ok(_) => self.written(now, purpose),
+                Ok(_) => self.handle_write_done(now, purpose),
                 Err(error) => self.stop(error),
             },
         }
-        self.stirred = Some(now);
+        self.pump_due_at = Some(now);
     }
 
     /// Handles the successful completion of a write or flush.
-    fn written(&mut self, now: Time, purpose: Purpose) {
+    fn handle_write_done(&mut self, now: Time, purpose: Purpose) {
         let cx = &mut self.cx;
         match purpose {
             Purpose::BatchWrite => {
@@ -258,8 +258,8 @@ impl Engine {
                 }
             }
             Purpose::BatchFlush | Purpose::DurableBatch => self.batch_durable(now),
-            Purpose::BelievedFlush => {
-                let Opening::Flush(erase) = self.opening else {
+            Purpose::RecoveryFlush => {
+                let OpenStage::Flush(erase) = self.opening else {
                     unreachable!("what was read is flushed once: {:?}", self.opening)
                 };
                 self.end_recovery(now, erase);
@@ -269,9 +269,9 @@ impl Engine {
             Purpose::HeaderWrite if cx.has_volatile_cache => cx.io.begin_flush(Purpose::HeaderFlush),
             Purpose::HeaderWrite | Purpose::HeaderFlush => self.checkpoint_durable(),
             Purpose::ZeroAhead => cx.io.counters.zeroed_ahead += cx.space.zeroes_written(),
-            Purpose::MendFlush => self.scrub.mends.durable(cx),
+            Purpose::SuperblockFlush => self.scrub.superblock_rewrites.durable(cx),
             Purpose::MoveWrite(ticket) => self.compaction.write_done(ticket),
-            Purpose::Mend
+            Purpose::SuperblockWrite
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)
@@ -284,12 +284,12 @@ impl Engine {
 
     /// Applies the batch in flight to the index and responds to its requests. Called once the batch is durable.
     fn batch_durable(&mut self, now: Time) {
-        self.opening = Opening::Done;
+        self.opening = OpenStage::Done;
         let records = self.log.in_flight().expect("a batch was in flight").records();
         self.reclaim.batch_durable(records);
         let batch = self.log.apply(now, &mut self.cx, &mut self.checkpoints);
         self.compaction.batch_durable(&mut self.cx, &mut self.checkpoints);
-        self.log.answer(now, &mut self.cx, batch);
+        self.log.respond(now, &mut self.cx, batch);
     }
 
     fn checkpoint_durable(&mut self) {
@@ -299,14 +299,14 @@ impl Engine {
     }
 
     /// Handles a completed read of an index page or leaf, and retries everything that may be waiting for it.
-    fn index_loaded(&mut self, load: LoadKey, done: DiskDone) {
+    fn index_loaded(&mut self, load: LoadKey, done: DiskCompletion) {
         let cx = &mut self.cx;
         let effects = cx.index.loaded(load, done.result, &mut cx.space);
-        cx.settle(effects);
+        cx.apply_effects(effects);
         self.reads.index_loaded(cx);
         self.scrub.index_loaded(cx, &self.checkpoints);
         self.compaction.index_loaded(cx, &mut self.checkpoints);
-        cx.index.forget_failed(For::Read);
+        cx.index.clear_load_errors(RequestKind::Read);
         if self.log.in_flight().is_some() {
             self.evict(EVICTION_LOOKS_PER_LOAD);
         }
@@ -317,7 +317,7 @@ impl Engine {
         let pending = self.log.in_flight();
         let max = self.cx.index_memory_max();
         let Context { index, io, .. } = &mut self.cx;
-        index.make_room(looks_max, max, pending, &mut io.counters);
+        index.evict_to_limit(looks_max, max, pending, &mut io.counters);
     }
 
     /// Evicts index pages and leaves while no batch is in flight. Dirty ones cannot be evicted before a checkpoint, so
@@ -344,7 +344,7 @@ impl Engine {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Time) {
-        self.stirred = Some(now);
+        self.pump_due_at = Some(now);
     }
 
     /// Returns the next action. New work is started only when no action is queued, so that all requests from one
@@ -354,7 +354,7 @@ impl Engine {
         if action.is_some() {
             return action;
         }
-        let now = self.stirred.take()?;
+        let now = self.pump_due_at.take()?;
         self.pump(now);
         self.cx.io.pop()
     }
@@ -377,8 +377,8 @@ impl Engine {
     /// See [`Store::raise_level`](super::Store::raise_level).
     pub(crate) fn raise_level(&mut self, now: Time, level: Level) {
         if level > self.cx.level {
-            self.scrub.mends.raise_level(level);
-            self.stirred = Some(now);
+            self.scrub.superblock_rewrites.raise_level(level);
+            self.pump_due_at = Some(now);
         }
     }
 
@@ -393,7 +393,7 @@ impl Engine {
     }
 
     /// Schedules the next step of background eviction, if the index still exceeds a lowered memory limit.
-    fn shrink_on(&mut self, now: Time) {
+    fn schedule_shrink(&mut self, now: Time) {
         if let Some((_, steps)) = self.shrinking.take_if(|(at, _)| *at <= now)
             && self.cx.index.memory() > self.cx.limits.index_memory_max
         {
@@ -405,54 +405,54 @@ impl Engine {
     pub(crate) fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if self.cx.index.has_replica(group) && self.cx.io.failed().is_none() {
             self.cx.index.recent_mut().set_stable(group, stable);
-            self.checkpoints.watch_stables(now, &self.cx);
+            self.checkpoints.schedule_for_stables(now, &self.cx);
         }
     }
 
     /// See [`Store::prepare_to_close`](super::Store::prepare_to_close).
     pub(crate) fn prepare_to_close(&mut self, now: Time) -> bool {
-        self.stirred = Some(now);
-        self.cx.io.failed().is_some() || self.checkpoints.want_stables(&self.cx)
+        self.pump_due_at = Some(now);
+        self.cx.io.failed().is_some() || self.checkpoints.request_for_stables(&self.cx)
     }
 
     /// Starts all work that is ready: checkpoints, batches and background writes.
     fn pump(&mut self, now: Time) {
-        self.shrink_on(now);
-        if self.cx.space.take_contradiction() {
+        self.schedule_shrink(now);
+        if self.cx.space.take_double_free() {
             self.stop(CONTRADICTION);
         }
         self.cx.space.release_quarantine();
         if self.cx.io.failed().is_some() {
             return self.evict_between_batches();
         }
-        if let Opening::Map(erase) = self.opening {
+        if let OpenStage::Map(erase) = self.opening {
             self.end_recovery(now, erase);
         }
         if !self.is_open() {
             return;
         }
-        self.checkpoints.watch_stables(now, &self.cx);
+        self.checkpoints.schedule_for_stables(now, &self.cx);
         self.balance_map();
-        self.begin_between_batches(now);
+        self.start_checkpoint_and_batch(now);
         self.checkpoints.advance(&mut self.cx);
         self.write_zeroes_ahead();
-        self.scrub.mends.write(&mut self.cx);
+        self.scrub.superblock_rewrites.write(&mut self.cx);
         // A request may have asked for more map pages, and some of them become available without a disk read.
         while self.balance_map() {
-            self.begin_between_batches(now);
+            self.start_checkpoint_and_batch(now);
             self.checkpoints.advance(&mut self.cx);
         }
     }
 
     /// Starts a checkpoint if one is due, and then the next batch. Does nothing while a batch is in flight.
-    fn begin_between_batches(&mut self, now: Time) {
-        if self.log.in_flight().is_some() || !self.cx.space.is_at_hand(0) {
+    fn start_checkpoint_and_batch(&mut self, now: Time) {
+        if self.log.in_flight().is_some() || !self.cx.space.is_available(0) {
             return;
         }
         self.evict_between_batches();
         let position = self.log.position();
         let was_writing = self.checkpoints.is_writing();
-        self.checkpoints.consider(&mut self.cx, position);
+        self.checkpoints.maybe_start(&mut self.cx, position);
         if self.checkpoints.is_writing() != was_writing {
             self.balance_map();
         }
@@ -465,14 +465,14 @@ impl Engine {
             .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
         // A queued request may have asked for a checkpoint to free space.
         if self.log.in_flight().is_none() {
-            self.checkpoints.consider(&mut self.cx, position);
+            self.checkpoints.maybe_start(&mut self.cx, position);
         }
     }
 
     /// Whether the free-space map can serve a batch: free blocks are available in memory, and the backlog of map edits
     /// is within its limit.
     fn may_write(&self) -> bool {
-        self.cx.space.is_at_hand(0) && !self.cx.space.is_behind(&self.cx.limits)
+        self.cx.space.is_available(0) && !self.cx.space.needs_backpressure(&self.cx.limits)
     }
 
     /// Loads and evicts pages of the free-space map. Returns whether work that waits for the map may now be able to
@@ -482,7 +482,7 @@ impl Engine {
         let wanted_checkpoint = cx.space.wants_checkpoint(&cx.limits);
         let mut has_come = false;
         while cx.space.is_paged(&cx.limits) {
-            let need = self.checkpoints.needs_at_hand(&cx.index, &cx.space);
+            let need = self.checkpoints.resident_reserve(&cx.index, &cx.space);
             if !cx.space.balance_pages(need, &cx.limits, &mut cx.io) {
                 break;
             }
@@ -509,42 +509,42 @@ impl Engine {
         };
         // Do not use the reserve of the log and the next checkpoint for zeroing.
         if space.free() >= self.checkpoints.reserve(index, space) + u64::from(run.count)
-            && space.is_at_hand(run.count.into())
+            && space.is_available(run.count.into())
         {
             space.write_zeroes(run, io);
         }
     }
 
     /// Returns the blocks of a sparse backing file that the caller should preallocate now, in ascending order.
-    pub(crate) fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
+    pub(crate) fn prealloc_request(&self, now: Time) -> Option<Range<u64>> {
         let Context { limits, space, .. } = &self.cx;
-        if !limits.takes_room || !space.may_ask_for_room(now) {
+        if !limits.preallocates || !space.may_request_prealloc(now) {
             return None;
         }
         let purpose = match self.opening {
-            Opening::Room(_) => RoomFor::Opening,
-            _ => RoomFor::Use,
+            OpenStage::Preallocate(_) => PreallocReason::Opening,
+            _ => PreallocReason::Running,
         };
         let reserve = self.reserve() + limits.overwrite_reserve_blocks;
-        space.room_wanted(reserve, limits, purpose)
+        space.prealloc_request(reserve, limits, purpose)
     }
 
     /// Records that all blocks before `end` are preallocated in the backing file. Returns `true` if a shortfall has
     /// newly made the device full.
-    pub(crate) fn set_room(&mut self, now: Time, end: u64) -> bool {
-        let Some(wanted) = self.room_wanted(now) else {
+    pub(crate) fn set_preallocated(&mut self, now: Time, end: u64) -> bool {
+        let Some(wanted) = self.prealloc_request(now) else {
             return false;
         };
-        let is_full = self.cx.space.set_room(now, wanted, end);
-        if let Opening::Room(erase) = self.opening {
-            if self.cx.space.cut_log_to_room() && self.checkpoints.has_reserve_to_open(&self.cx) {
+        let is_full = self.cx.space.set_preallocated(now, wanted, end);
+        if let OpenStage::Preallocate(erase) = self.opening {
+            if self.cx.space.trim_log_to_prealloc() && self.checkpoints.has_reserve_to_open(&self.cx) {
                 self.make_durable(now, erase);
             } else {
-                self.opening = Opening::Batch;
+                self.opening = OpenStage::Batch;
                 self.stop(NO_ROOM);
             }
         }
-        self.stirred = Some(now);
+        self.pump_due_at = Some(now);
         is_full
     }
 

@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use cairn_proto::collections::Map;
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken, WRITE_BUFFERS_MAX};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken, WRITE_BUFFERS_MAX};
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
 use purpose::Durability;
 pub(crate) use purpose::Purpose;
-use unflushed::Unflushed;
+use unflushed::UnflushedWrites;
 
 use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
 use crate::store::status::Counters;
@@ -26,13 +26,13 @@ pub(crate) struct Io {
     next_token: u64,
     actions: VecDeque<StoreAction>,
     in_flight: Map<u64, Purpose>,
-    unflushed: Unflushed,
+    unflushed: UnflushedWrites,
     /// Error of the first failed write or flush. Once set, the store issues no more writes.
     failed: Option<DiskError>,
     /// I/O class of each outstanding request that is not guest I/O, by ticket.
     background: Map<u64, Class>,
     /// I/O class that newly issued reads are charged to. Code that changes it must reset it to `Class::Guest`.
-    pub(crate) payer: Class,
+    pub(crate) charged_class: Class,
     pub(crate) counters: Counters,
 }
 
@@ -50,7 +50,7 @@ impl Io {
 
     /// Charges subsequently issued reads to the I/O class of the request `ticket`.
     pub(crate) fn charge(&mut self, ticket: Ticket) {
-        self.payer = self.background.get(&ticket.0).copied().unwrap_or_default();
+        self.charged_class = self.background.get(&ticket.0).copied().unwrap_or_default();
     }
 
     pub(crate) fn reply(&mut self, ticket: Ticket, reply: StoreReply) {
@@ -76,13 +76,13 @@ impl Io {
 
     /// Whether every write issued so far is known to be durable.
     pub(crate) fn is_all_flushed(&self) -> bool {
-        self.unflushed.is_none()
+        self.unflushed.is_empty()
     }
 
     pub(crate) fn begin_read(&mut self, purpose: Purpose, place: u64, blocks: u32) {
         let payer = match purpose {
             Purpose::Walk(..) => Class::Scrub,
-            _ => self.payer,
+            _ => self.charged_class,
         };
         self.counters.device_blocks_read_for[payer as usize] += u64::from(blocks);
         let token = self.read_at(DeviceBlock(place), blocks);
@@ -106,7 +106,7 @@ impl Io {
     }
 
     /// Records the completion of a disk operation, and returns the purpose for which it was issued.
-    pub(crate) fn ended(&mut self, done: &DiskDone) -> Purpose {
+    pub(crate) fn complete(&mut self, done: &DiskCompletion) -> Purpose {
         let purpose = self.in_flight.remove(&done.token.0);
         let purpose = purpose.unwrap_or_else(|| panic!("{:?} is not in flight", done.token));
         match purpose.durability() {

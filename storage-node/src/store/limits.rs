@@ -52,7 +52,7 @@ pub const MOVE_PAGES_MAX: usize = 8;
 /// Number of attempts to read an index page during the removal of deleted views, before the page is skipped.
 pub const REMOVE_READ_TRIES: u32 = 3;
 /// Maximum number of synced-through versions in one `Views` request: one for each group that a volume can have.
-pub const WHOLE_MARKS_MAX: usize = 256;
+pub const SYNCED_MARKS_MAX: usize = 256;
 /// Maximum number of leaves that changing one chunk dirties. Its leaf may split into three if the chunk fills most of
 /// it.
 pub(super) const LEAVES_PER_CHANGE: u32 = 3;
@@ -259,11 +259,11 @@ pub struct StoreLimits {
     /// Idle time after which the log writes an empty batch, which proves to recovery that the last batch was durable.
     pub confirm_after: Duration,
     /// Whether the device is a sparse file that is allocated incrementally. If so, the store writes only to blocks that
-    /// have been preallocated; see [`Store::room_wanted`](super::Store::room_wanted).
-    pub takes_room: bool,
+    /// have been preallocated; see [`Store::prealloc_request`](super::Store::prealloc_request).
+    pub preallocates: bool,
     /// Number of blocks of a sparse file to preallocate beyond the used space and the reserves for the log, checkpoints
     /// and overwrites.
-    pub room_ahead_blocks: u32,
+    pub prealloc_ahead_blocks: u32,
     /// Whether to write zeroes ahead of the allocator. Useful for files, where the first write to an unwritten extent
     /// is slow.
     pub zero_ahead: bool,
@@ -305,8 +305,8 @@ impl Default for StoreLimits {
             stable_checkpoint_after: Duration::from_secs(10),
             stable_checkpoint_blocks: 1024,
             confirm_after: Duration::from_millis(100),
-            takes_room: false,
-            room_ahead_blocks: 8 << 10,
+            preallocates: false,
+            prealloc_ahead_blocks: 8 << 10,
             zero_ahead: false,
             zero_ahead_blocks: 256,
             zero_ahead_runs: 32,
@@ -382,7 +382,7 @@ impl StoreLimits {
             index_memory_max: 40 << 10,
             reclaim_pages_max: 3,
             overwrite_reserve_blocks: 256,
-            room_ahead_blocks: 128,
+            prealloc_ahead_blocks: 128,
             zero_ahead_blocks: 16,
             zero_ahead_runs: 4,
             recent_changes_max: 64,

@@ -18,8 +18,8 @@ mod status;
 
 use std::ops::Range;
 
-pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket, ViewUsage};
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry};
+pub use api::{Note, NoteSubject, StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
@@ -29,7 +29,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 use engine::Engine;
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
-pub use format::superblock::{self, Identity, Probe, Superblock, Unused, probe};
+pub use format::superblock::{self, Identity, Probe, Superblock, UnusedSpace, probe};
 use index::Replica;
 use io::Io;
 pub use limits::{MemoryShare, StoreLimits};
@@ -37,7 +37,7 @@ use recovery::{Outcome, Recovery};
 pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 
 /// A list that usually has one element, which is stored inline without a heap allocation.
-type Few<T> = smallvec::SmallVec<[T; 1]>;
+type InlineVec<T> = smallvec::SmallVec<[T; 1]>;
 
 /// The block store of one device: a state machine that keeps replicas durably and does no I/O itself.
 ///
@@ -49,7 +49,7 @@ type Few<T> = smallvec::SmallVec<[T; 1]>;
 /// - `submit`: a `StoreRequest`, identified by a `Ticket` that the caller chooses.
 /// - `handle_disk`: the completion of a disk operation.
 /// - `handle_timeout`: the deadline from `poll_timeout` has expired.
-/// - `set_room`: the result of preallocating a sparse backing file.
+/// - `set_preallocated`: the result of preallocating a sparse backing file.
 ///
 /// Outputs, from `poll_action`:
 /// - `StoreAction::Disk`: a read, write or flush to submit to the device.
@@ -58,7 +58,7 @@ type Few<T> = smallvec::SmallVec<[T; 1]>;
 /// In each iteration of its event loop, the owner:
 /// 1. Passes in all available requests, completions and timeouts.
 /// 2. Calls `poll_action` until it returns `None`. Batches start here, so the requests of one iteration share a commit.
-/// 3. Serves `room_wanted` before and after step 2, if the device is a sparse file.
+/// 3. Serves `prealloc_request` before and after step 2, if the device is a sparse file.
 /// 4. Sleeps until the next event or until `poll_timeout`.
 ///
 /// A write from start to end:
@@ -82,11 +82,11 @@ pub struct Store {
 enum Inner {
     Opening(Box<Recovery>),
     Running(Box<Engine>),
-    Refused(Box<Refused>),
+    Refused(Box<OpenFailure>),
 }
 
 #[derive(Debug)]
-struct Refused {
+struct OpenFailure {
     error: OpenError,
     identity: Option<Identity>,
     io: Io,
@@ -102,8 +102,8 @@ impl Store {
     /// Starts opening a device. The store issues disk reads until [`Store::state`] is `Open` or `Refused`.
     pub fn open(expect: OpenExpectation, geometry: DiskGeometry, limits: StoreLimits, _now: Time) -> Store {
         let recovery = Recovery::new(expect, geometry, limits.clone());
-        let inner = match recovery.refused_at_once() {
-            Some(error) => Inner::Refused(Box::new(Refused {
+        let inner = match recovery.size_error() {
+            Some(error) => Inner::Refused(Box::new(OpenFailure {
                 error,
                 identity: None,
                 io: Io::default(),
@@ -134,14 +134,14 @@ impl Store {
     }
 
     /// Handles the completion of a disk operation that the store has issued.
-    pub fn handle_disk(&mut self, now: Time, done: DiskDone) {
+    pub fn handle_disk(&mut self, now: Time, done: DiskCompletion) {
         match &mut self.inner {
             Inner::Running(engine) => engine.handle_disk(now, done),
             Inner::Refused(_) => {}
             Inner::Opening(recovery) => match recovery.handle_disk(now, done) {
-                Outcome::Working => {}
+                Outcome::Pending => {}
                 Outcome::Refused(error) => {
-                    self.inner = Inner::Refused(Box::new(Refused {
+                    self.inner = Inner::Refused(Box::new(OpenFailure {
                         error,
                         identity: recovery.identity,
                         io: std::mem::take(&mut recovery.io),
@@ -195,16 +195,16 @@ impl Store {
     /// Returns the blocks of a sparse backing file that the caller should preallocate now, in ascending order. Always
     /// `None` unless the limits say that the file is allocated incrementally. Poll it before and after draining
     /// actions, also while the store is opening.
-    pub fn room_wanted(&self, now: Time) -> Option<Range<u64>> {
-        self.engine().and_then(|engine| engine.room_wanted(now))
+    pub fn prealloc_request(&self, now: Time) -> Option<Range<u64>> {
+        self.engine().and_then(|engine| engine.prealloc_request(now))
     }
 
-    /// Responds to [`Store::room_wanted`]: all blocks before `end` are preallocated. If that is less than requested,
+    /// Responds to [`Store::prealloc_request`]: all blocks before `end` are preallocated. If that is less than requested,
     /// the device counts as full until more is preallocated. Returns `true` if this call has newly made the device
     /// full.
-    pub fn set_room(&mut self, now: Time, end: u64) -> bool {
+    pub fn set_preallocated(&mut self, now: Time, end: u64) -> bool {
         match &mut self.inner {
-            Inner::Running(engine) => engine.set_room(now, end),
+            Inner::Running(engine) => engine.set_preallocated(now, end),
             Inner::Opening(_) | Inner::Refused(_) => false,
         }
     }
@@ -224,7 +224,7 @@ impl Store {
             Inner::Running(engine) => match (engine.cx.io.failed(), engine.is_open()) {
                 (Some(error), true) => StoreState::Poisoned(error),
                 (Some(error), false) => StoreState::Refused(OpenError::Device {
-                    doing: "writing the batch that ends recovery",
+                    operation: "writing the batch that ends recovery",
                     error,
                 }),
                 (None, true) => StoreState::Open,
@@ -271,9 +271,9 @@ impl Store {
     /// Whether the list of recent changes covers all versions of `group` above `above`, so that listing them needs no
     /// index scan.
     #[cfg(test)]
-    fn knows_recent(&self, group: GroupId, above: Version) -> bool {
+    fn recent_covers(&self, group: GroupId, above: Version) -> bool {
         self.engine()
-            .is_some_and(|engine| engine.cx.index.recent().knows(group, above))
+            .is_some_and(|engine| engine.cx.index.recent().covers(group, above))
     }
 
     /// Returns the sequence number of the last durable commit, or zero before the store is open.
@@ -326,7 +326,7 @@ impl Store {
     }
 
     /// Returns the durable note (an opaque metadata blob) stored for `subject`.
-    pub fn note(&self, subject: Subject) -> Option<&Note> {
+    pub fn note(&self, subject: NoteSubject) -> Option<&Note> {
         self.engine()?.cx.index.notes().get(subject)
     }
 
@@ -337,21 +337,21 @@ impl Store {
 
     /// Returns the version through which the replica of `group` is synced, as reported by the volume's holder. Zero if
     /// no holder has reported one.
-    pub fn whole(&self, group: GroupId) -> Version {
+    pub fn synced_through(&self, group: GroupId) -> Version {
         self.engine()
-            .map_or(Version::ZERO, |engine| engine.cx.index.tables().whole(group))
+            .map_or(Version::ZERO, |engine| engine.cx.index.tables().synced_through(group))
     }
 
     /// Returns the groups of `volume` whose index pages are inconsistent with `table`. Storing that table would mark
     /// these replicas as lost.
-    pub fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
+    pub fn inconsistent_groups(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
         self.engine()
-            .map_or(Vec::new(), |engine| engine.cx.index.led_astray_by(volume, table))
+            .map_or(Vec::new(), |engine| engine.cx.index.inconsistent_with(volume, table))
     }
 
     /// Whether a replica of `volume` may still have index pages of deleted views. `false` only once their removal is
     /// durable.
-    pub fn pages_left(&self, volume: VolumeId) -> bool {
+    pub fn has_dead_pages(&self, volume: VolumeId) -> bool {
         self.engine().is_some_and(|engine| {
             let index = &engine.cx.index;
             index
@@ -366,7 +366,7 @@ impl Store {
     }
 
     /// Returns the block usage of each view in the replica of `group`, oldest view first. While [pages are
-    /// left](Store::pages_left), `new` may be too high and `exclusive` is approximate.
+    /// left](Store::has_dead_pages), `new` may be too high and `exclusive` is approximate.
     pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         self.engine()
             .map_or_else(Vec::new, |engine| engine.cx.index.usage(group))
@@ -401,7 +401,7 @@ impl Store {
     /// Whether `block` is known to be free, so that its content does not matter.
     pub fn is_free(&self, block: DeviceBlock) -> bool {
         let allocator = self.engine().map(|engine| &engine.cx.space.allocator);
-        allocator.is_some_and(|allocator| allocator.space().contains(&block.0) && !allocator.is_taken(block.0))
+        allocator.is_some_and(|allocator| allocator.space().contains(&block.0) && !allocator.is_allocated(block.0))
     }
 
     /// Returns the scrub progress persisted on the device. All zero if the device has never been scrubbed.
@@ -538,7 +538,7 @@ fn space_of(engine: &Engine) -> Space {
         capacity: all.end - all.start,
         // Blocks that hold the list of recent changes count as free, because they are released when data needs the
         // space.
-        free: space.free() + space.to_be_promised() + engine.cx.index.recent().blocks(),
+        free: space.free() + space.expected_prealloc() + engine.cx.index.recent().blocks(),
         reserved: engine.reserve() + engine.cx.limits.overwrite_reserve_blocks,
         data: space.data_blocks(),
     }

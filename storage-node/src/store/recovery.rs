@@ -14,20 +14,20 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_proto::disk::{DiskDone, DiskGeometry};
+use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
-use self::log::{After, DataBlock, LogPlace, LogRead, ReadRecord, Wanted};
+use self::log::{DataBlock, LogCursor, LogRead, NextStep, ReadRecord, ReplayLoad};
 use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
 use self::sweep::Sweep;
-use crate::store::background::mend::Mends;
 use crate::store::background::scrub::Scrub;
+use crate::store::background::superblock_rewrite::SuperblockRewrites;
 use crate::store::commit::LogPosition;
-use crate::store::commit::checkpoint::FoundCheckpoint;
+use crate::store::commit::checkpoint::RecoveredCheckpoint;
 use crate::store::context::Context;
-use crate::store::engine::{Engine, Found};
+use crate::store::engine::{Engine, RecoveredState};
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::format::directory::{DirectoryEntry, decode_block};
 use crate::store::format::record::{BatchHeader, LogAhead, Record};
@@ -40,7 +40,7 @@ use crate::store::index::{Effects, Index};
 use crate::store::io::Io;
 use crate::store::limits::{REPLAY_READ_PAUSES, StoreLimits};
 use crate::store::space::map::FreeSpaceMap;
-use crate::store::space::{FoundSpace, SpaceMap};
+use crate::store::space::{RecoveredSpace, SpaceMap};
 use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
 
 /// State machine that opens a device, using only reads.
@@ -48,7 +48,7 @@ use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
 /// It owns the state being rebuilt (`loaded`: the index, the free-space map and the log position) and the current set
 /// of reads. The owner submits the disk reads that it pops from `io`, and passes each completion to `handle_disk`. It
 /// also calls `handle_timeout` at the time given by `poll_timeout`, which retries failed reads of the index.
-/// `handle_disk` returns `Outcome::Working` until the device is refused or an `Engine` is ready.
+/// `handle_disk` returns `Outcome::Pending` until the device is refused or an `Engine` is ready.
 ///
 /// Each phase issues a set of reads, and the next starts when all of them have completed:
 ///
@@ -81,16 +81,16 @@ pub(super) struct Recovery {
     slots_used: Vec<HeaderSlot>,
     /// Whether this is a read-only inspection. If so, the entire free-space map is read and leaked blocks are not
     /// freed.
-    is_a_look: bool,
+    is_inspection: bool,
     superblock: Option<Superblock>,
     /// Numbers of the superblock copies that are damaged and must be rewritten.
-    mends: Vec<u8>,
-    loaded: Loaded,
+    damaged_superblocks: Vec<u8>,
+    loaded: ReplayState,
 }
 
 /// State rebuilt so far from a checkpoint and the log after it.
 #[derive(Debug)]
-struct Loaded {
+struct ReplayState {
     header: Option<CheckpointHeader>,
     index: Index,
     map: FreeSpaceMap,
@@ -106,7 +106,7 @@ struct Loaded {
     /// Device blocks that hold the checkpoint's metadata.
     metadata: Vec<u64>,
     /// Position at which reading the log continues.
-    place: LogPlace,
+    place: LogCursor,
     log: LogRead,
     log_pages: Vec<(u64, Vec<u64>)>,
     stale: Vec<u64>,
@@ -137,9 +137,9 @@ enum Phase {
     RecordFirst,
     RecordRest(Vec<u64>, Bytes),
     /// Reading the index leaves and pages needed to replay the queued log records.
-    Pages(Vec<Wanted>, VecDeque<ReadRecord>, After),
+    Pages(Vec<ReplayLoad>, VecDeque<ReadRecord>, NextStep),
     /// Reading the locations where a later record would be, to distinguish the end of the log from damage.
-    Beyond,
+    ProbeAhead,
     LastData(Vec<DataBlock>),
     /// Scanning the index to find leaked blocks.
     Sweep(Box<Sweep>),
@@ -147,7 +147,7 @@ enum Phase {
 
 /// Status of recovery after a disk completion.
 pub(super) enum Outcome {
-    Working,
+    Pending,
     Refused(OpenError),
     /// Recovery has succeeded: the engine, and the location of the unused checkpoint header to erase, if any.
     Ready(Box<Engine>, Option<u64>),
@@ -170,10 +170,10 @@ impl Recovery {
             },
             candidates: Vec::new(),
             slots_used: Vec::new(),
-            is_a_look: false,
+            is_inspection: false,
             superblock: None,
-            mends: Vec::new(),
-            loaded: Loaded::empty(&limits),
+            damaged_superblocks: Vec::new(),
+            loaded: ReplayState::empty(&limits),
             limits,
         };
         if geometry.blocks >= crate::store::limits::DEVICE_BLOCKS_MIN {
@@ -183,14 +183,14 @@ impl Recovery {
     }
 
     /// Configures recovery for a read-only inspection: leaked blocks are not freed, and failed reads are not retried.
-    pub(super) fn for_a_look(mut self) -> Recovery {
-        self.is_a_look = true;
+    pub(super) fn for_inspection(mut self) -> Recovery {
+        self.is_inspection = true;
         self.retry.pauses = &[];
         self
     }
 
     /// Returns an error if the device is too small to have been formatted.
-    pub(super) fn refused_at_once(&self) -> Option<OpenError> {
+    pub(super) fn size_error(&self) -> Option<OpenError> {
         (self.geometry.blocks < crate::store::limits::DEVICE_BLOCKS_MIN).then_some(OpenError::Length {
             blocks: self.geometry.blocks,
         })
@@ -205,11 +205,11 @@ impl Recovery {
         self.reads.send(&mut self.io, self.limits.recovery_reads_in_flight);
     }
 
-    pub(super) fn handle_disk(&mut self, now: Time, done: DiskDone) -> Outcome {
+    pub(super) fn handle_disk(&mut self, now: Time, done: DiskCompletion) -> Outcome {
         self.reads.done(done.token.0, done.result);
         self.send_reads();
-        if self.tries_again(now) {
-            return Outcome::Working;
+        if self.schedule_retry(now) {
+            return Outcome::Pending;
         }
         // A step that issues no reads is followed by the next step immediately.
         while let Some(results) = self.reads.take() {
@@ -219,14 +219,14 @@ impl Recovery {
                 Err(error) => return Outcome::Refused(error),
             }
         }
-        Outcome::Working
+        Outcome::Pending
     }
 
     /// Schedules a retry of the failed index reads, and returns whether it has done so. The delay grows while any read
     /// of the current set keeps failing. Once the delays are exhausted, no later failure is retried either; otherwise a
     /// device with many bad sectors would take a day to open.
-    fn tries_again(&mut self, now: Time) -> bool {
-        if !self.reads.is_over() || !matches!(self.phase, Phase::Pages(..)) {
+    fn schedule_retry(&mut self, now: Time) -> bool {
+        if !self.reads.is_complete() || !matches!(self.phase, Phase::Pages(..)) {
             return false;
         }
         let Some(pause) = self.retry.pauses.get(self.retry.tries) else {
@@ -239,7 +239,7 @@ impl Recovery {
         self.progress.waits_for = Some(failed);
         self.retry.tries += 1;
         self.retry.at = Some(now + *pause);
-        self.reads.again();
+        self.reads.retry_failed();
         true
     }
 
@@ -259,25 +259,25 @@ impl Recovery {
     /// set of reads has been issued.
     fn step(&mut self, results: Vec<BlockRead>) -> Result<Option<Outcome>, OpenError> {
         match std::mem::replace(&mut self.phase, Phase::RecordFirst) {
-            Phase::Superblocks => self.superblocks(results).map(|()| None),
-            Phase::LastCopy(superblock) => self.last_copy(&superblock, results).map(|()| None),
-            Phase::Directory => self.directory(results).map(|()| None),
-            Phase::Map(read) => self.map(read, results).map(|()| None),
+            Phase::Superblocks => self.handle_superblocks(results).map(|()| None),
+            Phase::LastCopy(superblock) => self.handle_last_copy(&superblock, results).map(|()| None),
+            Phase::Directory => self.handle_directory(results).map(|()| None),
+            Phase::Map(read) => self.handle_map(read, results).map(|()| None),
             Phase::Recent => {
                 self.loaded.index.restore_recent(results.into_iter().map(Result::ok));
                 self.read_record();
                 Ok(None)
             }
-            Phase::RecordFirst => self.record_first(results),
-            Phase::RecordRest(places, first) => self.record_rest(&places, &first, results),
-            Phase::Pages(keys, records, after) => self.pages(keys, records, after, results),
-            Phase::Beyond => self.beyond(results),
-            Phase::LastData(blocks) => self.last_data(blocks, results),
-            Phase::Sweep(sweep) => Ok(self.sweep_on(sweep, results)),
+            Phase::RecordFirst => self.handle_record_first(results),
+            Phase::RecordRest(places, first) => self.handle_record_rest(&places, &first, results),
+            Phase::Pages(keys, records, after) => self.handle_pages(keys, records, after, results),
+            Phase::ProbeAhead => self.handle_probe_ahead(results),
+            Phase::LastData(blocks) => self.handle_last_data(blocks, results),
+            Phase::Sweep(sweep) => Ok(self.continue_sweep(sweep, results)),
         }
     }
 
-    fn superblocks(&mut self, results: Vec<BlockRead>) -> Result<(), OpenError> {
+    fn handle_superblocks(&mut self, results: Vec<BlockRead>) -> Result<(), OpenError> {
         // Treat an unreadable block as damaged: another copy may suffice.
         let found = probe_read(&results, self.geometry);
         let error = results.iter().find_map(|result| result.as_ref().err().copied());
@@ -291,12 +291,15 @@ impl Recovery {
             None => {
                 let doing = "reading the superblocks";
                 let error = error.expect("a block could not be read");
-                return Err(OpenError::Device { doing, error });
+                return Err(OpenError::Device {
+                    operation: doing,
+                    error,
+                });
             }
             Some(Probe::Blank | Probe::Unfinished) => return Err(OpenError::Blank),
-            Some(Probe::Foreign { words }) => return Err(OpenError::Foreign { words }),
+            Some(Probe::Foreign { description }) => return Err(OpenError::Foreign { description }),
             Some(Probe::Truncated { expected, found }) => return Err(OpenError::Truncated { expected, found }),
-            Some(Probe::Damaged { words }) => return Err(OpenError::Damaged { words }),
+            Some(Probe::Damaged { description }) => return Err(OpenError::Damaged { description }),
         };
         let identity = superblock.identity;
         self.identity = Some(identity);
@@ -321,11 +324,11 @@ impl Recovery {
         self.candidates.sort_by_key(|header| header.sequence);
         self.io.counters.checkpoints_damaged = (self.slots_used.len() - self.candidates.len()) as u64;
         for copy in 0..2 {
-            self.look_at_copy(&superblock, copy, &blocks[usize::from(copy)]);
+            self.check_copy(&superblock, copy, &blocks[usize::from(copy)]);
         }
         let last = Superblock::copies(identity.blocks)[2];
         if last == probe_places(self.geometry)[PROBE_BLOCKS as usize] {
-            self.look_at_copy(&superblock, 2, &blocks[PROBE_BLOCKS as usize]);
+            self.check_copy(&superblock, 2, &blocks[PROBE_BLOCKS as usize]);
             return self.try_checkpoint("no checkpoint header is valid");
         }
         // The device has grown since it was formatted.
@@ -334,16 +337,16 @@ impl Recovery {
         Ok(())
     }
 
-    fn last_copy(&mut self, superblock: &Superblock, results: Vec<BlockRead>) -> Result<(), OpenError> {
+    fn handle_last_copy(&mut self, superblock: &Superblock, results: Vec<BlockRead>) -> Result<(), OpenError> {
         let block = results.into_iter().flatten().next();
-        self.look_at_copy(superblock, 2, &block.unwrap_or_default());
+        self.check_copy(superblock, 2, &block.unwrap_or_default());
         self.try_checkpoint("no checkpoint header is valid")
     }
 
-    fn look_at_copy(&mut self, found: &Superblock, copy: u8, block: &[u8]) {
+    fn check_copy(&mut self, found: &Superblock, copy: u8, block: &[u8]) {
         let expected = Superblock { copy, ..*found };
         if is_damaged(block, &expected) {
-            self.mends.push(copy);
+            self.damaged_superblocks.push(copy);
         }
     }
 
@@ -352,22 +355,22 @@ impl Recovery {
         self.identity.expect("the superblock was read").blocks - 1
     }
 
-    fn try_checkpoint(&mut self, words: &str) -> Result<(), OpenError> {
+    fn try_checkpoint(&mut self, description: &str) -> Result<(), OpenError> {
         self.io.counters.checkpoints_damaged += u64::from(self.loaded.header.is_some());
         let Some(header) = self.candidates.pop() else {
             return Err(OpenError::Damaged {
-                words: words.to_string(),
+                description: description.to_string(),
             });
         };
         self.progress.metadata_blocks = 0;
-        self.progress.metadata_blocks_in_all = u64::from(header.directory_blocks).saturating_add(header.map_blocks);
-        self.loaded = Loaded::empty(&self.limits);
+        self.progress.metadata_blocks_total = u64::from(header.directory_blocks).saturating_add(header.map_blocks);
+        self.loaded = ReplayState::empty(&self.limits);
         let page_blocks = match header.map_page_blocks {
             0 => self.limits.map_page_blocks,
             blocks => blocks.into(),
         };
         self.loaded.map = FreeSpaceMap::new(self.end(), page_blocks, self.limits.planted);
-        self.loaded.place = LogPlace {
+        self.loaded.place = LogCursor {
             position: LogPosition {
                 seq: header.covered,
                 crc: header.covered_crc,
@@ -385,7 +388,7 @@ impl Recovery {
         self.loaded.header.expect("a checkpoint was chosen")
     }
 
-    fn directory(&mut self, mut results: Vec<BlockRead>) -> Result<(), OpenError> {
+    fn handle_directory(&mut self, mut results: Vec<BlockRead>) -> Result<(), OpenError> {
         let header = self.header();
         let end = self.end();
         if let Some(result) = results.pop() {
@@ -393,7 +396,7 @@ impl Recovery {
             let place = self.reads.first_place();
             let block = result
                 .ok()
-                .and_then(|block| decode_block(&block, header.root_of(), index, end).ok());
+                .and_then(|block| decode_block(&block, header.root_id(), index, end).ok());
             let Some(block) = block else {
                 return self.try_checkpoint("a block of the checkpoint's directory can't be read");
             };
@@ -418,7 +421,7 @@ impl Recovery {
         if !complete {
             return self.try_checkpoint("the checkpoint's directory is not complete");
         }
-        if !found.index.layers_are_counted() {
+        if !found.index.counts_are_consistent() {
             return self
                 .try_checkpoint("the checkpoint's directory counts blocks of layers that their replica does not have");
         }
@@ -437,12 +440,12 @@ impl Recovery {
     fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
         let superblock = self.superblock.expect("the superblock was read");
         let header = self.header();
-        let mut loaded = std::mem::replace(&mut self.loaded, Loaded::empty(&self.limits));
+        let mut loaded = std::mem::replace(&mut self.loaded, ReplayState::empty(&self.limits));
         let orphans = swept.unwrap_or_default();
         if loaded.index_lost {
-            loaded.forget_reused();
+            loaded.unmark_reused();
         }
-        let LogPlace { position, ahead } = loaded.place;
+        let LogCursor { position, ahead } = loaded.place;
         let mut taken = std::mem::take(&mut loaded.metadata);
         taken.extend(
             loaded
@@ -457,28 +460,28 @@ impl Recovery {
         (taken.iter().chain(&[ahead.next, ahead.next_run])).for_each(|place| _ = waiting.remove(place));
         taken.extend(&waiting);
         loaded.stale.extend(waiting);
-        let found = FoundSpace {
+        let found = RecoveredSpace {
             end: self.end(),
             map: loaded.map,
             index_blocks: loaded.index_blocks,
-            taken,
+            allocated: taken,
             stale: loaded.stale,
             ahead,
             written_end: header.used_end,
         };
         let Some(space) = SpaceMap::new(found, &self.limits) else {
             return Outcome::Refused(OpenError::Damaged {
-                words: format!("where its log goes on ({ahead:?}) something else stands"),
+                description: format!("where its log goes on ({ahead:?}) something else stands"),
             });
         };
         let mut io = std::mem::take(&mut self.io);
         io.counters.replayed = self.progress.batches;
         io.counters.discarded_at_open = u64::from(discarded);
         io.counters.blocks_swept = orphans.len() as u64;
-        io.counters.superblocks_damaged = self.mends.len() as u64;
+        io.counters.superblocks_damaged = self.damaged_superblocks.len() as u64;
         io.counters.map_copies_damaged = loaded.map_copies_damaged;
         io.counters.index_parts_lost = loaded.lost_parts.count;
-        let engine = Engine::new(Found {
+        let engine = Engine::new(RecoveredState {
             cx: Context {
                 identity: superblock.identity,
                 level: superblock.level(),
@@ -490,13 +493,13 @@ impl Recovery {
                 space,
             },
             log: position,
-            checkpoint: FoundCheckpoint {
+            checkpoint: RecoveredCheckpoint {
                 sequence: header.sequence,
                 covered: header.covered,
                 directory: loaded.directory,
                 log_pages: loaded.log_pages,
             },
-            scrub: Scrub::new(Mends::new(superblock, &self.mends)),
+            scrub: Scrub::new(SuperblockRewrites::new(superblock, &self.damaged_superblocks)),
             lost_parts: loaded.lost_parts,
         });
         let other = header.slot().other();
@@ -505,9 +508,9 @@ impl Recovery {
     }
 }
 
-impl Loaded {
-    fn empty(limits: &StoreLimits) -> Loaded {
-        Loaded {
+impl ReplayState {
+    fn empty(limits: &StoreLimits) -> ReplayState {
+        ReplayState {
             header: None,
             index: Index::new(limits),
             map: FreeSpaceMap::new(0, limits.map_page_blocks, limits.planted),
@@ -518,7 +521,7 @@ impl Loaded {
             lost_parts: LostParts::default(),
             directory: Vec::new(),
             metadata: Vec::new(),
-            place: LogPlace {
+            place: LogCursor {
                 position: LogPosition { seq: 0, crc: 0 },
                 ahead: LogAhead {
                     next: 0,
@@ -561,25 +564,25 @@ impl Loaded {
         self.log_pages.push((header.seq, header.places.clone()));
         if let Some(group) = effects.miscounted {
             return Err(OpenError::Damaged {
-                words: format!(
+                description: format!(
                     "commit {} of its log takes more blocks from {group} than it has",
                     header.seq
                 ),
             });
         }
         self.account(effects).map_err(|place| OpenError::Damaged {
-            words: format!("commit {} of its log counts block {place} twice", header.seq),
+            description: format!("commit {} of its log counts block {place} twice", header.seq),
         })
     }
 
     /// Unmarks the log's blocks in the free-space map. Blocks that a batch freed through a lost index page stay marked,
     /// although the log may have reused them since. Freeing such a log page would otherwise free a block that the map
     /// counts as data.
-    fn forget_reused(&mut self) {
+    fn unmark_reused(&mut self) {
         let ahead = self.place.ahead;
         let log = self.log_pages.iter().flat_map(|(_, pages)| pages);
         for place in log.chain([&ahead.next, &ahead.next_run]) {
-            self.map.forget(*place);
+            self.map.unmark_if_set(*place);
         }
     }
 

@@ -39,11 +39,11 @@ pub enum OpenError {
     Blank,
     /// The device holds non-Cairn data.
     #[error(
-        "the device holds {words}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
+        "the device holds {description}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
     )]
     Foreign {
         /// Human-readable description of the detected content.
-        words: String,
+        description: String,
     },
     /// The device is smaller than when it was formatted.
     #[error(
@@ -57,10 +57,10 @@ pub enum OpenError {
         found: u64,
     },
     /// Metadata that is essential for opening the device is damaged or cannot be decoded.
-    #[error("the device is damaged: {words}; its other replicas are on other devices: replace it")]
+    #[error("the device is damaged: {description}; its other replicas are on other devices: replace it")]
     Damaged {
         /// Human-readable description of the damage.
-        words: String,
+        description: String,
     },
     /// This program is too old or too new for the device's feature level.
     #[error(transparent)]
@@ -111,10 +111,10 @@ pub enum OpenError {
         seen: u64,
     },
     /// A disk operation required for opening or formatting has failed.
-    #[error("{error}, while {doing}: check the disk and its cable")]
+    #[error("{error}, while {operation}: check the disk and its cable")]
     Device {
         /// Description of the step that failed, such as "reading the superblocks".
-        doing: &'static str,
+        operation: &'static str,
         /// Error returned by the device.
         error: DiskError,
     },
@@ -149,7 +149,7 @@ pub struct Progress {
     /// Number of checkpoint root and free-space map journal blocks read so far.
     pub metadata_blocks: u64,
     /// Total number of root and map journal blocks in the checkpoint. Zero until a checkpoint has been chosen.
-    pub metadata_blocks_in_all: u64,
+    pub metadata_blocks_total: u64,
     /// Number of log batches replayed so far. The total is not known in advance.
     pub batches: u64,
     /// Device block and error of a failed index read that replay is currently retrying, if any.
@@ -158,7 +158,7 @@ pub struct Progress {
     /// discarded earlier.
     pub index_pages: u64,
     /// Total number of index pages that the sweep for leaked blocks must read.
-    pub index_pages_in_all: u64,
+    pub index_pages_total: u64,
 }
 
 impl fmt::Display for Progress {
@@ -166,16 +166,16 @@ impl fmt::Display for Progress {
         write!(
             f,
             "{} of {} blocks of its checkpoint read, {} batches of its log replayed",
-            self.metadata_blocks, self.metadata_blocks_in_all, self.batches
+            self.metadata_blocks, self.metadata_blocks_total, self.batches
         )?;
         if let Some((place, error)) = self.waits_for {
             write!(f, ", block {place}, a part of its index, is read again ({error})")?;
         }
-        if self.index_pages_in_all > 0 {
+        if self.index_pages_total > 0 {
             write!(
                 f,
                 ", {} of {} index pages read to find blocks that nobody needs",
-                self.index_pages, self.index_pages_in_all
+                self.index_pages, self.index_pages_total
             )?;
         }
         Ok(())
@@ -271,13 +271,13 @@ pub struct Counters {
     /// Number of data blocks moved by compaction.
     pub blocks_moved: u64,
     /// Number of the `blocks_moved` that were moved only to create long free runs.
-    pub blocks_moved_for_room: u64,
+    pub blocks_moved_for_runs: u64,
     /// Number of data blocks verified by the scrub.
     pub blocks_scrubbed: u64,
     /// Number of blocks found damaged by reads and by the scrub.
     pub blocks_damaged: u64,
     /// Number of known damaged blocks that have since been rewritten or removed.
-    pub blocks_mended: u64,
+    pub blocks_repaired: u64,
     /// Number of requests acknowledged without a write, because they were duplicates or already superseded.
     pub superseded: u64,
     /// Number of requests refused because the device was full.
@@ -340,7 +340,7 @@ pub struct Counters {
     /// Number of damaged superblock copies found during recovery, which used a valid copy instead.
     pub superblocks_damaged: u64,
     /// Number of damaged superblock copies rewritten since opening.
-    pub superblocks_mended: u64,
+    pub superblocks_repaired: u64,
     /// Number of damaged checkpoints found during recovery, which used the other checkpoint instead.
     pub checkpoints_damaged: u64,
     /// Number of index pages and leaves that recovery found corrupt, or unreadable despite retries.

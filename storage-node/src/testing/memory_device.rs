@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::buffer::{BlockBuf, joined};
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskGeometry, DiskOp, DiskToken};
+use cairn_proto::buffer::{BlockBuf, concat};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 
 use super::Prng;
@@ -36,7 +36,7 @@ pub enum Fault {
 
 /// Selects which non-durable writes survive a simulated power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cut {
+pub enum PowerCut {
     /// All non-durable writes are lost.
     AllLost,
     /// All non-durable writes survive: each block has its last write.
@@ -50,9 +50,9 @@ pub enum Cut {
 
 /// Content of a block that has changed since it was last durable.
 #[derive(Clone, Debug)]
-struct Volatile {
+struct VolatileBlock {
     /// Content that reads return.
-    seen: Block,
+    visible: Block,
     /// All writes to the block since it was last durable, oldest first. Any sector of any of them may survive a power
     /// failure.
     writes: Vec<Block>,
@@ -63,7 +63,7 @@ struct Volatile {
 pub struct MemoryDevice {
     geometry: DiskGeometry,
     durable: BTreeMap<u64, Block>,
-    volatile: BTreeMap<u64, Volatile>,
+    volatile: BTreeMap<u64, VolatileBlock>,
     in_flight: BTreeMap<DiskToken, InFlight>,
     completed_writes: u64,
     /// For each block, the sequence number of its last write and its content before that write.
@@ -138,7 +138,7 @@ impl MemoryDevice {
     }
 
     /// Completes an operation in flight.
-    pub fn complete(&mut self, token: DiskToken) -> DiskDone {
+    pub fn complete(&mut self, token: DiskToken) -> DiskCompletion {
         let entry = self.take(token);
         let result = match entry.op {
             DiskOp::Read { at, blocks, .. } => self.content(at, blocks),
@@ -147,37 +147,37 @@ impl MemoryDevice {
             } => {
                 self.write(at, &buffers);
                 if durable {
-                    self.settle_range(at, write_blocks(&buffers));
+                    self.make_range_durable(at, write_blocks(&buffers));
                 }
                 Bytes::new()
             }
             DiskOp::Flush { .. } => {
-                self.settle(&entry.covers);
+                self.apply_flush(&entry.covers);
                 Bytes::new()
             }
         };
-        DiskDone {
+        DiskCompletion {
             token,
             result: Ok(result),
         }
     }
 
     /// Completes an operation in flight, injecting `fault`.
-    pub fn complete_with(&mut self, token: DiskToken, fault: Fault, prng: &mut Prng) -> DiskDone {
+    pub fn complete_with(&mut self, token: DiskToken, fault: Fault, prng: &mut Prng) -> DiskCompletion {
         match (fault, &self.in_flight[&token].op) {
             (Fault::Error(errno), op) => {
                 if let DiskOp::Write { at, buffers, .. } = op.clone() {
                     self.write_torn(at, &buffers, prng);
                 }
                 self.take(token);
-                DiskDone {
+                DiskCompletion {
                     token,
                     result: Err(DiskError { errno }),
                 }
             }
             (Fault::LostWrite, DiskOp::Write { .. }) => {
                 self.take(token);
-                DiskDone {
+                DiskCompletion {
                     token,
                     result: Ok(Bytes::new()),
                 }
@@ -188,7 +188,7 @@ impl MemoryDevice {
                 let buffers = buffers.clone();
                 self.take(token);
                 self.write(at, &buffers);
-                DiskDone {
+                DiskCompletion {
                     token,
                     result: Ok(Bytes::new()),
                 }
@@ -200,25 +200,25 @@ impl MemoryDevice {
     /// Simulates a power failure: aborts all operations in flight, and randomly keeps or loses each non-durable sector.
     /// Without a volatile cache, completed writes are durable and only those in flight are torn.
     pub fn power_cut(&mut self, prng: &mut Prng) {
-        self.power_cut_as(Cut::Torn, prng);
+        self.power_cut_as(PowerCut::Torn, prng);
     }
 
     /// Simulates a power failure in which `cut` selects the non-durable writes that survive.
-    pub fn power_cut_as(&mut self, cut: Cut, prng: &mut Prng) {
+    pub fn power_cut_as(&mut self, cut: PowerCut, prng: &mut Prng) {
         self.put_at_risk();
         for (i, (at, block)) in std::mem::take(&mut self.volatile).into_iter().enumerate() {
             let kept = match cut {
-                Cut::AllLost => false,
-                Cut::Blocks(kept) => i < 64 && kept >> i & 1 == 1,
-                Cut::AllKept => true,
-                Cut::Torn => {
+                PowerCut::AllLost => false,
+                PowerCut::Blocks(kept) => i < 64 && kept >> i & 1 == 1,
+                PowerCut::AllKept => true,
+                PowerCut::Torn => {
                     let content = self.torn(at, &block, prng);
                     self.put_durable(at, content);
                     continue;
                 }
             };
             if kept {
-                self.put_durable(at, block.seen);
+                self.put_durable(at, block.visible);
             }
         }
         self.changes += 1;
@@ -250,13 +250,13 @@ impl MemoryDevice {
 
     /// Returns a block's content after a power failure, choosing each sector at random from its old content and its
     /// non-durable writes.
-    fn torn(&self, at: u64, block: &Volatile, prng: &mut Prng) -> Block {
+    fn torn(&self, at: u64, block: &VolatileBlock, prng: &mut Prng) -> Block {
         let mut content = BlockBuf::copied_from(self.durable.get(&at).unwrap_or(&self.zero));
         let writes = block.writes.len() as u64;
         // Leave many blocks untorn: tearing every block would make some states too rare.
-        let whole = prng.chance(1, 2).then(|| prng.below(writes + 1));
+        let intact = prng.chance(1, 2).then(|| prng.below(writes + 1));
         for sector in 0..SECTORS_PER_BLOCK {
-            let choice = whole.unwrap_or_else(|| prng.below(writes + 1)) as usize;
+            let choice = intact.unwrap_or_else(|| prng.below(writes + 1)) as usize;
             if let Some(write) = choice.checked_sub(1).map(|i| &block.writes[i]) {
                 let bytes = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
                 content[bytes.clone()].copy_from_slice(&write[bytes]);
@@ -278,14 +278,14 @@ impl MemoryDevice {
     }
 
     /// Flips one bit of the block `at`, both in the cache and on the medium.
-    pub fn rot(&mut self, at: DeviceBlock, bit: usize) {
+    pub fn flip_bit(&mut self, at: DeviceBlock, bit: usize) {
         let flip = |block: &Block| {
             let mut content = BlockBuf::copied_from(block);
             content[bit / 8 % BLOCK_BYTES] ^= 1 << (bit % 8);
             content.freeze()
         };
         if let Some(block) = self.volatile.get_mut(&at.0) {
-            block.seen = flip(&block.seen);
+            block.visible = flip(&block.visible);
             block.writes.iter_mut().for_each(|write| *write = flip(write));
         }
         let rotten = flip(self.durable.get(&at.0).unwrap_or(&self.zero));
@@ -301,7 +301,7 @@ impl MemoryDevice {
 
     /// Returns the content that a read of the block `at` would return now.
     pub fn peek(&self, at: DeviceBlock) -> &[u8; BLOCK_BYTES] {
-        whole(self.seen(at.0))
+        as_array(self.visible(at.0))
     }
 
     /// Overwrites a block directly and durably, for tests that start with a damaged or foreign device.
@@ -316,7 +316,7 @@ impl MemoryDevice {
     pub fn last_write(&self, at: DeviceBlock) -> Option<(u64, &[u8; BLOCK_BYTES])> {
         self.last_writes
             .get(&at.0)
-            .map(|(number, before)| (*number, whole(before)))
+            .map(|(number, before)| (*number, as_array(before)))
     }
 
     /// Returns the total number of blocks written by completed writes.
@@ -339,19 +339,19 @@ impl MemoryDevice {
             .unwrap_or_else(|| panic!("{token:?} is not in flight"))
     }
 
-    fn seen(&self, at: u64) -> &Block {
+    fn visible(&self, at: u64) -> &Block {
         match self.volatile.get(&at) {
-            Some(block) => &block.seen,
+            Some(block) => &block.visible,
             None => self.durable.get(&at).unwrap_or(&self.zero),
         }
     }
 
     /// Returns the content that a read of `blocks` blocks from `at` would return now.
     pub(super) fn content(&self, at: DeviceBlock, blocks: u32) -> Bytes {
-        joined(
+        concat(
             (at.0..)
                 .take(blocks as usize)
-                .map(|at| self.seen(at).clone())
+                .map(|at| self.visible(at).clone())
                 .collect::<Vec<_>>(),
         )
     }
@@ -361,18 +361,18 @@ impl MemoryDevice {
         self.writes += 1;
         for (content, at) in blocks_of(buffers).zip(at.0..) {
             self.completed_writes += 1;
-            let before = self.seen(at).clone();
+            let before = self.visible(at).clone();
             self.last_writes.insert(at, (self.writes, before));
             self.write_block(at, content);
         }
     }
 
     fn write_block(&mut self, at: u64, content: Block) {
-        let block = self.volatile.entry(at).or_insert_with(|| Volatile {
-            seen: content.clone(),
+        let block = self.volatile.entry(at).or_insert_with(|| VolatileBlock {
+            visible: content.clone(),
             writes: Vec::new(),
         });
-        block.seen = content.clone();
+        block.visible = content.clone();
         block.writes.push(content);
     }
 
@@ -380,7 +380,7 @@ impl MemoryDevice {
     fn write_torn(&mut self, at: DeviceBlock, buffers: &[Bytes], prng: &mut Prng) {
         self.changes += 1;
         for (new, at) in blocks_of(buffers).zip(at.0..) {
-            let mut content = BlockBuf::copied_from(self.seen(at));
+            let mut content = BlockBuf::copied_from(self.visible(at));
             for (old, new) in content
                 .chunks_exact_mut(SECTOR_BYTES)
                 .zip(new.chunks_exact(SECTOR_BYTES))
@@ -395,7 +395,7 @@ impl MemoryDevice {
 
     /// Applies a completed flush: makes the last covered write of each block in `covers` durable. Later writes stay in
     /// the cache.
-    fn settle(&mut self, covers: &[(u64, usize)]) {
+    fn apply_flush(&mut self, covers: &[(u64, usize)]) {
         self.changes += u64::from(!covers.is_empty());
         for &(at, count) in covers {
             // Another flush may already have made some of these writes durable. Counts start at the block's oldest
@@ -422,15 +422,15 @@ impl MemoryDevice {
     }
 
     /// Makes the current content of the given block range durable, without affecting other blocks.
-    fn settle_range(&mut self, at: DeviceBlock, blocks: u64) {
+    fn make_range_durable(&mut self, at: DeviceBlock, blocks: u64) {
         let blocks = self.volatile.range(at.0..at.0 + blocks);
         let covers: Vec<(u64, usize)> = blocks.map(|(at, block)| (*at, block.writes.len())).collect();
-        self.settle(&covers);
+        self.apply_flush(&covers);
     }
 
     fn make_all_durable(&mut self) {
         for (at, block) in std::mem::take(&mut self.volatile) {
-            self.put_durable(at, block.seen);
+            self.put_durable(at, block.visible);
         }
     }
 
@@ -462,7 +462,7 @@ fn blocks_of(buffers: &[Bytes]) -> impl Iterator<Item = Block> {
     })
 }
 
-fn whole(block: &Block) -> &[u8; BLOCK_BYTES] {
+fn as_array(block: &Block) -> &[u8; BLOCK_BYTES] {
     block[..].try_into().expect("a whole block")
 }
 
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_keeps_what_it_was_told_to_keep() {
+    fn power_cut_keeps_the_selected_writes() {
         let mut device = device(true);
         write(&mut device, 1, 3, 7);
         write(&mut device, 2, 4, 8);
@@ -574,10 +574,10 @@ mod tests {
             assert_eq!(device.blocks_at_risk(), 0);
             [3, 4].map(|at| device.peek(DeviceBlock(at))[0])
         };
-        assert_eq!(left(Cut::AllLost), [0, 0]);
-        assert_eq!(left(Cut::AllKept), [7, 8]);
-        assert_eq!(left(Cut::Blocks(0b01)), [7, 0]);
-        assert_eq!(left(Cut::Blocks(0b10)), [0, 8]);
+        assert_eq!(left(PowerCut::AllLost), [0, 0]);
+        assert_eq!(left(PowerCut::AllKept), [7, 8]);
+        assert_eq!(left(PowerCut::Blocks(0b01)), [7, 0]);
+        assert_eq!(left(PowerCut::Blocks(0b10)), [0, 8]);
     }
 
     #[test]
@@ -602,7 +602,7 @@ mod tests {
             .result
             .unwrap_err();
         assert_eq!(error.errno, EIO);
-        device.rot(DeviceBlock(5), 0);
+        device.flip_bit(DeviceBlock(5), 0);
         assert_eq!(device.peek(DeviceBlock(5))[0], 6);
         write(&mut device, 4, 5, 9);
         device.complete(DiskToken(4)).result.unwrap();

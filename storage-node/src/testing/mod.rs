@@ -5,5 +5,5 @@ mod prng;
 mod reader;
 pub mod store;
 
-pub use memory_device::{Cut, Fault, MemoryDevice};
+pub use memory_device::{Fault, MemoryDevice, PowerCut};
 pub use prng::Prng;

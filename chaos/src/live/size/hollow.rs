@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, Checksums, block_checksum};
-use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
@@ -154,7 +154,7 @@ impl Filler {
                 range,
                 version,
                 content,
-                puts_back: false,
+                is_undo: false,
             };
             self.store.submit(self.now, Ticket(number), request);
             self.unanswered += 1;
@@ -192,7 +192,7 @@ impl Filler {
         Ok(())
     }
 
-    fn operate(&mut self, op: DiskOp) -> io::Result<DiskDone> {
+    fn operate(&mut self, op: DiskOp) -> io::Result<DiskCompletion> {
         let (token, content) = match op {
             DiskOp::Flush { token } => (token, Bytes::new()),
             DiskOp::Read { token, at, blocks } => {
@@ -206,7 +206,7 @@ impl Filler {
             }
         };
         let result = Ok(content);
-        Ok(DiskDone { token, result })
+        Ok(DiskCompletion { token, result })
     }
 
     fn write(&mut self, start: u64, buffers: &[Bytes]) -> io::Result<()> {
@@ -331,7 +331,7 @@ mod tests {
             }
             let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
             let result = Ok(Bytes::new());
-            formatter.handle_disk(DiskDone { token, result });
+            formatter.handle_disk(DiskCompletion { token, result });
         }
         let mut filler = Filler::open(file, StoreLimits::default()).unwrap();
         let create = StoreRequest::CreateReplica {

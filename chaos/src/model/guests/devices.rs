@@ -4,8 +4,8 @@
 //! The platform gives one guarantee: a migration source never resumes once its target has run. The metadata servers may
 //! consider any guest dead.
 
-use cairn_client::fencing::api::{DeviceState, Plug};
-use cairn_proto::guests::{Claim, Ruling, Verdict, Want};
+use cairn_client::fencing::api::{DeviceState, PlugPolicy};
+use cairn_proto::guests::{Claim, ClaimKind, Ruling, Verdict};
 use cairn_proto::ids::{Family, Generation, GuestName};
 
 use super::Rule;
@@ -14,7 +14,7 @@ use super::world::World;
 
 pub(super) struct Device {
     /// `Resumed` once the kernel has the device.
-    pub(super) plug: Plug,
+    pub(super) plug: PlugPolicy,
     /// The first device of its VM, if that VM can be migrated.
     family: Option<usize>,
     /// The target of its migration.
@@ -26,14 +26,14 @@ pub(super) struct Device {
 impl World {
     pub(super) fn start_device(&mut self, export: usize, pick: usize) {
         let plug = if pick.is_multiple_of(5) {
-            Plug::Forced
+            PlugPolicy::Forced
         } else {
-            Plug::New
+            PlugPolicy::New
         };
         self.plug(export, plug, (!pick.is_multiple_of(4)).then_some(self.vms.len()));
     }
 
-    fn plug(&mut self, export: usize, plug: Plug, family: Option<usize>) -> Option<usize> {
+    fn plug(&mut self, export: usize, plug: PlugPolicy, family: Option<usize>) -> Option<usize> {
         let vm = Some(self.vms.len()).filter(|vm| *vm < VMS_MAX)?;
         let device = Some(Device {
             plug,
@@ -73,14 +73,14 @@ impl World {
         self.vms[vm]
             .device
             .as_ref()
-            .is_none_or(|device| device.plug == Plug::Resumed && !device.is_stopped)
+            .is_none_or(|device| device.plug == PlugPolicy::Resumed && !device.is_stopped)
     }
 
     pub(super) fn device_told(&mut self, connection: usize, state: &DeviceState) {
         let vm = self.connections[connection].vm;
         self.say(format_args!("G{vm} is {}", state.as_str()));
         if matches!(state, DeviceState::Serving | DeviceState::Following) {
-            self.device(vm).plug = Plug::Resumed;
+            self.device(vm).plug = PlugPolicy::Resumed;
         }
     }
 
@@ -98,7 +98,7 @@ impl World {
             return;
         }
         let Some(target) = self.device(source).target else {
-            self.device(source).target = self.plug(export, Plug::New, family);
+            self.device(source).target = self.plug(export, PlugPolicy::New, family);
             return;
         };
         if self.vms[target].is_dead || pick.is_multiple_of(7) {
@@ -138,14 +138,14 @@ impl World {
         let followers = self.followers();
         let is_dead = self.dead == Some(self.record.turn);
         let may_take = is_dead
-            || claim.want == Want::Take
+            || claim.kind == ClaimKind::Take
             || match owner {
                 Some(owner) => owner == name || (followers.contains(&name) && !self.vms[vm].is_tool),
                 None => followers.is_empty() || followers.contains(&name),
             };
         let seems_dead = is_dead || self.lacks(Rule::Living) || (self.lacks(Rule::Heir) && owner.is_none());
         self.falsify_device(&mut claim);
-        let ruling = self.record.judge(1, &claim, held, seems_dead);
+        let ruling = self.record.decide_claim(1, &claim, held, seems_dead);
         if self.lacks(Rule::Followed) {
             self.record
                 .lost
@@ -168,10 +168,10 @@ impl World {
     fn falsify_device(&mut self, claim: &mut Claim) {
         if self.lacks(Rule::LostFamily) {
             self.record.lost.iter_mut().for_each(|loser| loser.family = None);
-        } else if self.lacks(Rule::Reads) && claim.want == Want::Resume {
-            claim.want = Want::Follow;
-        } else if self.lacks(Rule::Writes) && claim.want == Want::Follow {
-            claim.want = Want::Resume;
+        } else if self.lacks(Rule::Reads) && claim.kind == ClaimKind::Resume {
+            claim.kind = ClaimKind::Follow;
+        } else if self.lacks(Rule::Writes) && claim.kind == ClaimKind::Follow {
+            claim.kind = ClaimKind::Resume;
         } else if self.lacks(Rule::Lasts)
             && let Some(own) = self.record.lost.iter_mut().find(|it| it.name == claim.guest.name)
         {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use cairn_client::core::api::MetaError;
 use cairn_client::fencing::Gate;
-use cairn_client::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
+use cairn_client::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, RequiredAccess, SessionId};
 use cairn_meta::state::guests::Guests;
-use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
 
 use super::Rule;
@@ -27,7 +27,7 @@ pub(super) struct Export {
     claim: Option<Claim>,
     ruling: Option<Ruling>,
     /// Operations on their way to the devices.
-    running: Vec<(SessionId, Need, Request)>,
+    running: Vec<(SessionId, RequiredAccess, Request)>,
     watched: BTreeSet<GuestName>,
     marks: BTreeSet<GuestName>,
 }
@@ -87,7 +87,7 @@ impl World {
                 export: ExportId([export as u8 + 1; 16]),
                 process: (!self.is_tcp && !self.is_block).then_some(vm as u32),
                 family: self.family_of(vm),
-                words: String::new(),
+                description: String::new(),
             },
             mode: if let Some(device) = &self.vms[vm].device {
                 ClaimMode::Device(device.plug)
@@ -111,7 +111,13 @@ impl World {
     /// The end of the last connection releases the volume.
     pub(super) fn close(&mut self, connection: usize, said_goodbye: bool) {
         let session = SessionId(connection as u64);
-        self.close_with(connection, GuestEvent::Left { session, said_goodbye });
+        self.close_with(
+            connection,
+            GuestEvent::Left {
+                session,
+                clean_exit: said_goodbye,
+            },
+        );
     }
 
     pub(super) fn close_with(&mut self, connection: usize, event: GuestEvent) {
@@ -145,9 +151,9 @@ impl World {
         self.connections[at].in_flight += 1;
         let is_hidden = self.lacks(Rule::Stale) && self.record.name() == Some(name_of(self.connections[at].vm));
         let need = if request.write.is_some() && !is_hidden {
-            Need::Write
+            RequiredAccess::Write
         } else {
-            Need::Read
+            RequiredAccess::Read
         };
         let state = &mut self.exports[export];
         let session = SessionId(at as u64);
@@ -157,7 +163,7 @@ impl World {
         self.handle_command(export);
     }
 
-    fn start(&mut self, export: usize, session: SessionId, need: Need, request: Request) {
+    fn start(&mut self, export: usize, session: SessionId, need: RequiredAccess, request: Request) {
         self.exports[export].running.push((session, need, request));
         for (.., running) in self.exports[export].running.clone() {
             if running.write.is_some() {
@@ -172,7 +178,7 @@ impl World {
         if state.running.is_empty() {
             return;
         }
-        let is_probe = state.running[pick % state.running.len()].1 == Need::Nothing;
+        let is_probe = state.running[pick % state.running.len()].1 == RequiredAccess::Nothing;
         if state.attachment != Some(self.generation) && !is_probe {
             if let turn @ Some(_) = state.gate.device_turn() {
                 self.exports[export].attaching = turn;
@@ -188,7 +194,7 @@ impl World {
     fn end_operation(&mut self, export: usize, index: usize, is_done: bool) {
         let (session, need, request) = self.exports[export].running.remove(index);
         self.answer(request, is_done);
-        if need == Need::Write {
+        if need == RequiredAccess::Write {
             self.exports[export].gate.written(session);
         }
     }
@@ -206,7 +212,7 @@ impl World {
         while let Some(at) = self.exports[export]
             .running
             .iter()
-            .position(|(_, need, _)| *need != Need::Nothing)
+            .position(|(_, need, _)| *need != RequiredAccess::Nothing)
         {
             self.end_operation(export, at, false);
         }
@@ -224,7 +230,7 @@ impl World {
             self.exports[export].ruling = Some(self.judge(claim));
         } else if let Some(ruling) = state.ruling.take() {
             self.say(format_args!("E{export} hears the ruling"));
-            self.tell(export, GuestEvent::Ruled(Ok(ruling)));
+            self.tell(export, GuestEvent::Ruling(Ok(ruling)));
         } else if let Some(turn) = state.attaching.take() {
             if turn != self.record.turn && !self.lacks(Rule::Turn) {
                 return self.detach(export);
@@ -243,7 +249,7 @@ impl World {
 
     fn judge(&mut self, mut claim: Claim) -> Ruling {
         let vm = vm_of(claim.guest.name);
-        let want = claim.want;
+        let want = claim.kind;
         self.falsify(&mut claim);
         let is_neighbour = self
             .record
@@ -253,11 +259,11 @@ impl World {
         let handover = self.record.handover;
         let ruling = match self.is_block {
             true => self.judge_device(claim.clone(), held),
-            false => self.record.judge(1, &claim, held, false),
+            false => self.record.decide_claim(1, &claim, held, false),
         };
         if self.lacks(Rule::HandoverEnds) {
             self.record.handover = self.record.handover.or(handover);
-        } else if self.lacks(Rule::HandoverOwner) && want == Want::Handover {
+        } else if self.lacks(Rule::HandoverOwner) && want == ClaimKind::Handover {
             self.record.handover = claim.rings;
         }
         let verdict = match ruling.verdict {
@@ -267,14 +273,14 @@ impl World {
                 }
                 "granted"
             }
-            Verdict::Beside => {
+            Verdict::ReadAlongside => {
                 self.vms[vm].is_reader = true;
                 "beside"
             }
             Verdict::Lost(_) => "lost",
             Verdict::Following => "following",
             Verdict::Busy(_) => "busy",
-            Verdict::Nothing => "no right",
+            Verdict::NotGranted => "no right",
         };
         self.say(format_args!("meta judges {want:?} of G{vm}: {verdict}"));
         ruling
@@ -282,15 +288,15 @@ impl World {
 
     fn falsify(&mut self, claim: &mut Claim) {
         if self.lacks(Rule::Refuse) {
-            self.record.lost.retain(|loser| loser.is_beside);
+            self.record.lost.retain(|loser| loser.is_side_reader);
         } else if self.lacks(Rule::Note) {
-            self.record.lost.retain(|loser| !loser.is_beside);
+            self.record.lost.retain(|loser| !loser.is_side_reader);
         } else if self.lacks(Rule::Memory) {
             self.record.lost.drain(..self.record.lost.len().saturating_sub(1));
-        } else if self.lacks(Rule::Goodbye) && claim.want == Want::Goodbye {
-            claim.want = Want::Look;
-        } else if self.lacks(Rule::First) && claim.want == Want::Read {
-            claim.want = Want::Take;
+        } else if self.lacks(Rule::Goodbye) && claim.kind == ClaimKind::Disconnect {
+            claim.kind = ClaimKind::Query;
+        } else if self.lacks(Rule::First) && claim.kind == ClaimKind::Read {
+            claim.kind = ClaimKind::Take;
         } else if self.lacks(Rule::Age) && self.is_tcp && self.exports.iter().any(|export| export.run == claim.run) {
             claim.turn = self.record.turn;
         }
@@ -303,10 +309,10 @@ impl World {
 
     pub(super) fn time_out(&mut self, export: usize) {
         let state = &mut self.exports[export];
-        if state.gate.is_asking() {
+        if state.gate.is_claiming() {
             (self.late, state.ruling) = (state.claim.take().or(self.late.take()), None);
             self.say(format_args!("E{export} gets no answer from meta"));
-            self.tell(export, GuestEvent::Ruled(Err(MetaError::Unreachable(String::new()))));
+            self.tell(export, GuestEvent::Ruling(Err(MetaError::Unreachable(String::new()))));
         }
     }
 
@@ -316,7 +322,7 @@ impl World {
         self.say(format_args!("an old claim reaches meta"));
         let vm = vm_of(claim.guest.name);
         let verdict = self.judge(claim).verdict;
-        self.vms[vm].is_excused |= matches!(verdict, Verdict::Beside | Verdict::Lost(_));
+        self.vms[vm].is_excused |= matches!(verdict, Verdict::ReadAlongside | Verdict::Lost(_));
     }
 
     pub(super) fn tick(&mut self, export: usize) {
@@ -339,7 +345,7 @@ impl World {
             self.ask_meta(export);
             self.land(export, 0);
             let state = &self.exports[export];
-            let is_busy = state.gate.is_asking() || state.attaching.is_some() || !state.running.is_empty();
+            let is_busy = state.gate.is_claiming() || state.attaching.is_some() || !state.running.is_empty();
             if !is_busy && self.open_at(export).all(|at| self.connections[at].inbox.is_empty()) {
                 return;
             }
@@ -371,7 +377,7 @@ impl World {
     /// A new run gets the NBD connections with their unread requests, if all can go (D9).
     pub(super) fn take_over(&mut self, export: usize) {
         let pack = |at: usize| {
-            let carried = self.exports[export].gate.carried(SessionId(at as u64))?;
+            let carried = self.exports[export].gate.takeover_state(SessionId(at as u64))?;
             (self.connections[at].in_flight == 0).then_some((at, carried))
         };
         let Some(packed) = self.open_at(export).map(pack).collect::<Option<Vec<_>>>() else {
@@ -379,7 +385,7 @@ impl World {
         };
         for &(at, _) in &packed {
             if self.connections[at].is_open {
-                self.close_with(at, GuestEvent::CarriedOut(SessionId(at as u64)));
+                self.close_with(at, GuestEvent::TransferredOut(SessionId(at as u64)));
             }
         }
         self.restart(export, true);
@@ -390,7 +396,7 @@ impl World {
             // D2: the new run knows only the guests for which it claims.
             self.connections[at].is_answered &= carried.has_disk;
             self.arrive(at, false);
-            self.tell(export, GuestEvent::CarriedIn(SessionId(at as u64), carried));
+            self.tell(export, GuestEvent::TransferredIn(SessionId(at as u64), carried));
             if carried.has_disk && self.connections[at].is_open {
                 self.submit(export, Request::of_export(at));
             }

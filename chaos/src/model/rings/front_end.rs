@@ -4,7 +4,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use cairn_export::vhost::protocol::{Device, Fault, HEADER_BYTES, Header, Memory, Message, Violation, Window};
+use cairn_export::vhost::protocol::{
+    Device, HEADER_BYTES, Header, Memory, MemoryFault, Message, ProtocolViolation, Window,
+};
 
 /// Rings of the disk.
 pub const RINGS: usize = 2;
@@ -52,31 +54,31 @@ impl Ram {
         Ram(Rc::new(RefCell::new(vec![0; bytes])))
     }
 
-    fn with<T>(&self, offset: u64, bytes: usize, access: impl FnOnce(&mut [u8]) -> T) -> Result<T, Fault> {
+    fn with<T>(&self, offset: u64, bytes: usize, access: impl FnOnce(&mut [u8]) -> T) -> Result<T, MemoryFault> {
         let mut all = self.0.borrow_mut();
         let part = all.get_mut(offset as usize..).and_then(|rest| rest.get_mut(..bytes));
-        part.map(access).ok_or(Fault)
+        part.map(access).ok_or(MemoryFault)
     }
 }
 
 impl Memory for Ram {
-    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), MemoryFault> {
         self.with(offset, into.len(), |part| into.copy_from_slice(part))
     }
 
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
         self.with(offset, from.len(), |part| part.copy_from_slice(from))
     }
 
-    fn load(&self, offset: u64) -> Result<u16, Fault> {
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
         self.with(offset, 2, |part| u16::from_le_bytes([part[0], part[1]]))
     }
 
-    fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
         self.write(offset, &value.to_le_bytes())
     }
 
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
         self.with(offset, 1, |part| part[0] |= bits)
     }
 }
@@ -136,10 +138,10 @@ pub fn tell<'a, M: Memory>(
     device: &mut Device<M>,
     bytes: &'a [u8],
     map: impl Fn(&Message, Window) -> M,
-) -> Result<&'a [u8], Violation> {
+) -> Result<&'a [u8], ProtocolViolation> {
     let header = Header::decode(bytes)?;
     let parts = bytes[HEADER_BYTES..].split_at_checked(header.payload_bytes);
-    let (payload, rest) = parts.ok_or(Violation("the input ends"))?;
+    let (payload, rest) = parts.ok_or(ProtocolViolation("the input ends"))?;
     let message = Message::decode(header, payload, 1)?;
     let mappings = message.windows().into_iter().map(|window| map(&message, window));
     device.handle(header, &message, mappings.collect())?;

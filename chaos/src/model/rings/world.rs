@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use cairn_client::volume::api::{VolumeOp, VolumeReply};
-use cairn_export::vhost::protocol::{Action, Device, Disk, Fault, Memory, Message, Token};
+use cairn_export::vhost::protocol::{Action, Device, Disk, Memory, MemoryFault, Message, Token};
 use cairn_proto::ids::VolumeId;
 use cairn_testkit::rng::Rng;
 
@@ -55,7 +55,7 @@ impl View {
             > 0
     }
 
-    fn change(&self, offset: u64, change: impl FnOnce(&Ram) -> Result<(), Fault>) -> Result<(), Fault> {
+    fn change(&self, offset: u64, change: impl FnOnce(&Ram) -> Result<(), MemoryFault>) -> Result<(), MemoryFault> {
         let is_left_out = match (self.machine.without, self.part) {
             (Some(Rule::Marks), Part::Marks) | (Some(Rule::Log), Part::Log) => true,
             (Some(Rule::Last), Part::Marks) => offset % 192 == 64 + 12,
@@ -71,25 +71,25 @@ impl View {
 }
 
 impl Memory for View {
-    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), MemoryFault> {
         self.step();
         self.ram.read(offset, into)
     }
 
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
         self.change(offset, |ram| ram.write(offset, from))
     }
 
-    fn load(&self, offset: u64) -> Result<u16, Fault> {
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
         self.step();
         self.ram.load(offset)
     }
 
-    fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
         self.change(offset, |ram| ram.store(offset, value))
     }
 
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
         self.change(offset, |ram| ram.set_bits(offset, bits))
     }
 }
@@ -132,7 +132,7 @@ impl World {
                 0..=9 => self.machine.guest.borrow_mut().step(&mut self.rng),
                 10..=21 => self.take()?,
                 22..=30 => self.complete(),
-                31 | 32 => self.device.rest(),
+                31 | 32 => self.device.stop_polling(),
                 33 => self.replace_memory()?,
                 34..=36 => self.machine.accesses_left.set(self.rng.below(30)),
                 37 => self.begin_migration()?,
@@ -214,7 +214,7 @@ impl World {
     fn take(&mut self) -> Harm {
         for ring in 0..RINGS {
             if std::mem::take(&mut self.machine.guest.borrow_mut().rings[ring].is_kicked) {
-                self.device.kicked(ring);
+                self.device.handle_kick(ring);
             }
         }
         let Some((token, op)) = self.device.next_request().filter(|_| !self.is_dead()) else {
@@ -256,7 +256,7 @@ impl World {
             self.take()?;
             self.complete();
             self.handle_command(false)?;
-            self.device.rest();
+            self.device.stop_polling();
             (0..RINGS).for_each(|ring| self.machine.guest.borrow_mut().reap(ring));
             if self.running.is_empty() && !self.device.has_requests() {
                 break;

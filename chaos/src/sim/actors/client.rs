@@ -10,12 +10,13 @@ use std::rc::Rc;
 use cairn_api::Code;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
-    Grant, MetaAnswer, MetaCall, MetaError, MetaReply, MetaRequest, MetaRequestId, VolumeDescription, VolumeHandle,
+    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, DeviceEntry, DiskKind, Event, Grant,
+    MetaCall, MetaError, MetaReply, MetaRequest, MetaRequestId, MetaResponse, SizedDescriptor, VolumeDescription,
+    VolumeHandle,
 };
-use cairn_client::fencing::api::Plug;
+use cairn_client::fencing::api::PlugPolicy;
 use cairn_client::volume::api::{OpId, VolumeOp};
-use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
+use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, VolumeRef};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
@@ -41,7 +42,7 @@ pub enum Wish {
     /// The volume that is opened under this handle is for this guest.
     Name(VolumeHandle, Named),
     /// That guest is a block device.
-    Plug(VolumeHandle, Plug, Option<Family>),
+    Plug(VolumeHandle, PlugPolicy, Option<Family>),
     /// The guest of this handle hands its disk over when it is closed (D6).
     Migrate(VolumeHandle),
     /// Serve a snapshot.
@@ -299,7 +300,7 @@ impl ClientActor {
                     ctx.following.hear_of(&card);
                     self.core.handle(ctx.now, Event::Incarnation(card));
                 }
-                Action::Answer(answer) => self.answer_task(ctx, answer),
+                Action::TaskResponse(answer) => self.answer_task(ctx, answer),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => {
                     ctx.note(format_args!("{volume:?}: {notice}"));
@@ -307,7 +308,7 @@ impl ClientActor {
                         ctx.out.push(Output::WritesBack(volume));
                     }
                 }
-                Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
+                Action::DeviceNotice { device, message: words } => ctx.note(format_args!("{device}: {words}")),
             }
         }
         // The replies that a hold has kept back come before its end.
@@ -330,11 +331,11 @@ impl ClientActor {
     }
 
     fn ask(&mut self, ctx: &mut Ctx<'_>, request: MetaRequest) {
-        if request.question.may_fence() {
+        if request.call.may_fence() {
             self.wanted.insert(request.volume, request.request);
         }
-        let volume = Selector::Id(request.id);
-        let question = match &request.question {
+        let volume = VolumeRef::Id(request.id);
+        let question = match &request.call {
             MetaCall::Attach
             | MetaCall::AttachFor(_)
             | MetaCall::AttachFree
@@ -346,7 +347,7 @@ impl ClientActor {
                 generation,
                 replicas_equal,
                 revision,
-                told,
+                table_revision: told,
                 next_write,
             } => Request::Command(Command::Detach(Detach {
                 next_write: next_write.map(|seq| seq.get()),
@@ -356,7 +357,7 @@ impl ClientActor {
                 replicas_equal: *replicas_equal,
                 revision: *revision,
             })),
-            MetaCall::Holding(holding) => Request::Command(Command::NoteHolding(NoteHolding {
+            MetaCall::ReportHolder(holding) => Request::Command(Command::NoteHolding(NoteHolding {
                 level: Default::default(),
                 client: self.client,
                 address: ctx.me.to_string(),
@@ -396,32 +397,32 @@ impl ClientActor {
             tries,
             has_looked,
         } = attaching;
-        let is_withdrawn = request.question.may_fence() && self.wanted.get(&request.volume) != Some(&request.request);
+        let is_withdrawn = request.call.may_fence() && self.wanted.get(&request.volume) != Some(&request.request);
         match answer {
             _ if is_withdrawn && !has_looked => {
                 ctx.note(format_args!("{:?}: its question was withdrawn", request.volume));
                 let result = Err(MetaError::Unreachable("the question was withdrawn".to_string()));
                 let request = request.request;
-                self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
+                self.core.handle(ctx.now, Event::Meta(MetaResponse { request, result }));
             }
             Some(Answer::Volume(Some(placed)))
-                if !has_looked && !request.question.may_attach(self.client, guest_of(&placed.volume)) =>
+                if !has_looked && !request.call.may_attach(self.client, guest_of(&placed.volume)) =>
             {
                 let result = Err(MetaError::Superseded(placed.volume.generation));
                 let request = request.request;
-                self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
+                self.core.handle(ctx.now, Event::Meta(MetaResponse { request, result }));
             }
             Some(Answer::Volume(Some(placed))) if !has_looked => {
-                let repair_worker = request.question == MetaCall::AttachForRepair;
+                let repair_worker = request.call == MetaCall::AttachForRepair;
                 let attach = Attach {
-                    volume: Selector::Id(request.id),
+                    volume: VolumeRef::Id(request.id),
                     client: self.client,
                     address: ctx.me.to_string(),
                     force: !repair_worker,
                     repair_worker,
                     displace: None,
                     after: Some(placed.volume.generation),
-                    turn: request.question.turn(),
+                    turn: request.call.turn(),
                     process: Default::default(),
                 };
                 let call = self.call(ctx, Request::Command(Command::Attach(attach)));
@@ -444,7 +445,7 @@ impl ClientActor {
                     answer => self.meta_reply(ctx, &request, answer),
                 };
                 let request = request.request;
-                self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
+                self.core.handle(ctx.now, Event::Meta(MetaResponse { request, result }));
             }
         }
     }
@@ -481,13 +482,13 @@ impl ClientActor {
         }
         if let Some(mut request) = self.asked.remove(&call) {
             let is_decided = matches!(answer, Some(Answer::Done { .. } | Answer::Refused(_)));
-            if is_decided && matches!(request.question, MetaCall::Amend { .. }) {
-                request.question = MetaCall::Refresh;
+            if is_decided && matches!(request.call, MetaCall::Amend { .. }) {
+                request.call = MetaCall::Refresh;
                 return self.ask(ctx, request);
             }
             let result = self.meta_reply(ctx, &request, answer);
             let request = request.request;
-            self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
+            self.core.handle(ctx.now, Event::Meta(MetaResponse { request, result }));
         }
     }
 
@@ -520,10 +521,7 @@ impl ClientActor {
         request: &MetaRequest,
         answer: Option<Answer>,
     ) -> Result<MetaReply, MetaError> {
-        if let Some(reply) = answer
-            .as_ref()
-            .and_then(|answer| recovery_reply(&request.question, answer))
-        {
+        if let Some(reply) = answer.as_ref().and_then(|answer| recovery_reply(&request.call, answer)) {
             return reply;
         }
         let of = ctx.following.sender;
@@ -538,7 +536,7 @@ impl ClientActor {
                 let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
                     lineage: snapshots::lineage(&self.signer, request.id, &volume, self.ignores_limits).into(),
-                    described: Described {
+                    descriptor: SizedDescriptor {
                         descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
                     },
@@ -558,7 +556,7 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
-            Some(Answer::Volume(Some(placed))) if request.question == MetaCall::Probe => {
+            Some(Answer::Volume(Some(placed))) if request.call == MetaCall::Probe => {
                 Ok(MetaReply::Probed(self.held(ctx, request.id, &placed)))
             }
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
@@ -572,11 +570,11 @@ impl ClientActor {
                 devices: entries(&self.signer, &placed.devices),
                 groups: self.signer.configs(request.id, &placed.volume, &placed.groups),
             }),
-            Some(Answer::Refused(refusal)) if matches!(request.question, MetaCall::Detach { .. }) => {
+            Some(Answer::Refused(refusal)) if matches!(request.call, MetaCall::Detach { .. }) => {
                 ctx.note(format_args!("detach: {refusal}"));
                 Ok(MetaReply::Detached)
             }
-            Some(Answer::Refused(refusal)) => match (&request.question, refusal.code) {
+            Some(Answer::Refused(refusal)) => match (&request.call, refusal.code) {
                 (_, Code::SnapshotNotFound) => Err(MetaError::NotFound(refusal.message)),
                 (_, Code::LostDisk) => Err(MetaError::Superseded(Default::default())),
                 (MetaCall::Configure { generation, .. }, Code::StaleGeneration) => {
@@ -603,8 +601,8 @@ fn recovery_reply(question: &MetaCall, answer: &Answer) -> Option<Result<MetaRep
         (MetaCall::Refresh, Answer::Volume(Some(placed))) if placed.volume.unclaimed => {
             Err(MetaError::Recovering("the holder has not reported".to_string()))
         }
-        (MetaCall::Holding(_), Answer::Done { .. }) => Ok(MetaReply::Noted),
-        (MetaCall::Holding(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
+        (MetaCall::ReportHolder(_), Answer::Done { .. }) => Ok(MetaReply::HolderRecorded),
+        (MetaCall::ReportHolder(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
             Err(MetaError::Superseded(holding.capability.generation.next()?))
         }
         _ => return None,
@@ -667,7 +665,7 @@ fn change_outcome(
         None => ChangeOutcome::Committed(config),
         Some(refusal) => ChangeOutcome::Refused {
             config,
-            words: refusal.message,
+            reason: refusal.message,
         },
     }
 }

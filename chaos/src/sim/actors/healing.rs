@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_client::core::api::{Advice, AttachmentReport};
 use cairn_client::repair_worker::Task;
-use cairn_meta::heal::{self, HealSettings, View};
+use cairn_meta::heal::{self, HealSettings, Observations};
 use cairn_meta::limits::{HEAL_INTERVAL_MS, REPORT_INTERVAL_MS};
 use cairn_meta::raft::Ticket;
 use cairn_meta::retention::ViewBytes;
@@ -23,7 +23,7 @@ use crate::sim::msg::{Answer, Heartbeat, Request};
 
 /// The metadata leader's healing state: the reports that it has received, and its proposals in flight.
 pub struct Healing {
-    pub(super) view: View,
+    pub(super) view: Observations,
     settings: HealSettings,
     /// How devices are, as they have said.
     reports: BTreeMap<DeviceId, DeviceReport>,
@@ -37,7 +37,7 @@ pub struct Healing {
 impl Healing {
     /// Of a member that has just started.
     pub fn new(settings: HealSettings, planted: Planted) -> Healing {
-        let mut view = View::default();
+        let mut view = Observations::default();
         view.planted = planted;
         Healing {
             view,
@@ -75,7 +75,7 @@ impl Healing {
             // Production commits each change of the space. Most seeds commit only that a full device has room.
             let has_room = now >= self.space_due && report.used_bytes < report.capacity_bytes;
             state.devices().get(&report.id).is_some_and(|known| match known.state {
-                DeviceState::Active if self.view.usage.knows(&report.id) => {
+                DeviceState::Active if self.view.usage.has_full_report(&report.id) => {
                     report.failed
                         || (known.used_bytes, known.capacity_bytes) != (report.used_bytes, report.capacity_bytes)
                 }
@@ -109,7 +109,7 @@ impl Healing {
                 let advice = reports.iter().map(|report| self.report(state, now, *node, report));
                 Some(Answer::Advice(advice.collect()))
             }
-            Request::Digest(client, sum) => Some(Answer::Heard(self.view.heard_digest("", *client, *sum, now))),
+            Request::Digest(client, sum) => Some(Answer::Heard(self.view.handle_digest("", *client, *sum, now))),
             Request::RepairTasks(name) => {
                 let node = state.nodes().iter().find(|(_, node)| node.name == *name);
                 let node = node.map(|(id, _)| *id);
@@ -144,15 +144,15 @@ impl Healing {
             }
             Some(_) => {}
         }
-        self.view.heard_node(node, now);
+        self.view.handle_heartbeat(node, now);
         let id = heartbeat.device.id;
         if state.devices().get(&id).is_some_and(|known| known.node == node) {
-            self.view.heard_device(id, now);
+            self.view.record_device(id, now);
             self.reports.insert(id, heartbeat.device.clone());
             if let Some(usage) = &heartbeat.usage {
-                self.view.usage.heard_begin(id);
+                self.view.usage.begin_report(id);
                 for &(group, new) in usage {
-                    self.view.usage.heard(
+                    self.view.usage.record(
                         state,
                         &id,
                         group,
@@ -160,11 +160,11 @@ impl Healing {
                         now,
                     );
                 }
-                self.view.usage.heard_end(id);
+                self.view.usage.end_report(id);
             }
         }
-        let digest = self.view.heard_held(node, &heartbeat.changes, state, now);
-        self.view.heard_damaged(node, heartbeat.damaged.iter().copied(), state);
+        let digest = self.view.record_held(node, &heartbeat.changes, state, now);
+        self.view.record_damaged(node, heartbeat.damaged.iter().copied(), state);
         for held in &heartbeat.held {
             assert!(
                 !self.view.rules_out(node, held, now),
@@ -173,9 +173,9 @@ impl Healing {
         }
         let (asked, interval_ms) =
             self.view
-                .heard_marks(state, node, heartbeat.marks.iter().map(|mark| (id, *mark)), now);
+                .handle_marks(state, node, heartbeat.marks.iter().map(|mark| (id, *mark)), now);
         let asked = Vec::from_iter(asked.into_iter().filter(|(of, _)| *of == id).map(|(_, mark)| mark));
-        if state.wants_found(&id) {
+        if state.awaits_replica_report(&id) {
             Answer::SendFound(digest)
         } else if !asked.is_empty() {
             Answer::SendMarks(digest, asked, interval_ms)
@@ -191,9 +191,9 @@ impl Healing {
         if state.awaits_holder(volume, report.generation) {
             return Advice {
                 id: volume,
-                give_way: false,
+                should_release: false,
                 generation: report.generation,
-                look: false,
+                should_refresh: false,
                 recovering: true,
                 revision: Default::default(),
             };
@@ -207,14 +207,14 @@ impl Healing {
             .get(&volume)
             .is_some_and(|known| known.generation == report.generation);
         if is_last && state.volumes()[&volume].history.flatten {
-            self.view.heard_flatten(volume, report.flattened_bytes, now);
+            self.view.record_flatten_progress(volume, report.flattened_bytes, now);
         }
         self.view
-            .heard_marked(volume, said, (report.mark, report.revision), state, now);
+            .record_marked_report(volume, said, (report.mark, report.revision), state, now);
         Advice {
             id: volume,
-            give_way: repair_worker.is_some_and(|node| !is_last || !self.view.is_repaired_by(volume, node)),
-            look: newer,
+            should_release: repair_worker.is_some_and(|node| !is_last || !self.view.is_repaired_by(volume, node)),
+            should_refresh: newer,
             generation: state
                 .volumes()
                 .get(&volume)
@@ -251,7 +251,7 @@ impl Healing {
     pub fn complete(&self, state: &State, now: Time, mut command: Command) -> Command {
         match &mut command {
             Command::Attach(attach) if attach.repair_worker => {
-                if let cairn_meta::state::command::Selector::Id(id) = attach.volume {
+                if let cairn_meta::state::command::VolumeRef::Id(id) = attach.volume {
                     attach.displace = self.displaceable(state, id, now);
                 }
             }
@@ -287,17 +287,17 @@ impl Healing {
         if let Answer::Sources { chain, .. } = answer {
             chain
                 .iter()
-                .for_each(|(placed, _)| self.view.heard_reader(state, placed.id, now));
+                .for_each(|(placed, _)| self.view.record_reader(state, placed.id, now));
         }
         if let Answer::Done {
             outcome: Outcome::Registered { node, devices },
             ..
         } = answer
         {
-            self.view.heard_node(*node, now);
+            self.view.handle_heartbeat(*node, now);
             let served = devices.iter().filter(|device| device.refusal.is_none());
             let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
-            self.view.heard_start(*node, &served, state, now);
+            self.view.handle_start(*node, &served, state, now);
         }
     }
 }

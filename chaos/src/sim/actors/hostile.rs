@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_meta::state::command::{Attach, Command, Selector};
+use cairn_meta::state::command::{Attach, Command, VolumeRef};
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::Capability;
@@ -17,7 +17,7 @@ use cairn_proto::ids::{ChunkIndex, ClientId, GroupId, GroupIndex, Layer, Version
 use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
 use cairn_proto::message::{Copy, CopyHole, CopySource, Holder, Join, Message, Views, Write, WriteData};
 use cairn_proto::units::BlockRange;
-use cairn_storage_node::host::{ConnId, Remote};
+use cairn_storage_node::host::{ConnId, RemotePeer};
 use cairn_testkit::rng::Rng;
 
 use super::Output;
@@ -45,7 +45,7 @@ struct Loot {
 /// One attack: a hostile message, sent on a connection of its own.
 #[derive(Clone, Debug)]
 pub(super) struct Attack {
-    pub(super) remote: Remote,
+    pub(super) remote: RemotePeer,
     pub(super) capability: Capability,
     pub(super) message: Message,
     pub(super) must_fail: bool,
@@ -97,7 +97,7 @@ impl Hostile {
         let is_node = rng.permille(200);
         let key = if is_node { node.key } else { loot.capability.key };
         Some(Attack {
-            remote: Remote { key, is_node, ..node },
+            remote: RemotePeer { key, is_node, ..node },
             capability: loot.capability,
             message,
             must_fail: must_fail || is_node,
@@ -119,7 +119,7 @@ impl Hostile {
     /// The node asks for a volume that it has heard of.
     pub(super) fn repair(&mut self) -> Option<Command> {
         let known: Vec<VolumeId> = self.loot.keys().map(|holder| holder.volume).collect();
-        let volume = Selector::Id((!known.is_empty()).then(|| *self.rng.pick(&known))?);
+        let volume = VolumeRef::Id((!known.is_empty()).then(|| *self.rng.pick(&known))?);
         Some(Command::Attach(Attach {
             volume,
             client: ClientId([0xbb; 16]),
@@ -155,7 +155,7 @@ fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message
 
 /// Rule T2, and the marks of rule T3.
 fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Version) -> Option<(Message, bool)> {
-    let committed = views.table.give_up();
+    let committed = views.table.abort_attempt();
     let end = Version::end_of(views.holder.generation);
     views.table = match rng.below(3) {
         0 => committed
@@ -166,7 +166,7 @@ fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Ver
             .close_head(Layer(views.proof.last_number.0 + 1000), end)
             .ok()?,
         _ => {
-            views.whole = vec![(group, Version::ZERO)];
+            views.synced_through = vec![(group, Version::ZERO)];
             return (frozen > Version::ZERO).then_some((Message::Views(views), false));
         }
     };

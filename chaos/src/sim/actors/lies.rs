@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use cairn_client::core::api::AttachmentReport;
-use cairn_meta::heal::View;
-use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, Selector};
+use cairn_meta::heal::Observations;
+use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
 use cairn_meta::state::model::State;
 use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Version};
 use cairn_proto::marks::Mark;
@@ -57,7 +57,7 @@ impl Lies {
         &mut self,
         ctx: &mut Ctx<'_>,
         state: &State,
-        view: &mut View,
+        view: &mut Observations,
         from: Process,
         request: &mut Request,
     ) {
@@ -73,7 +73,7 @@ impl Lies {
         }
     }
 
-    fn falsify(&mut self, state: &State, view: &mut View, now: Time, request: &mut Request) -> bool {
+    fn falsify(&mut self, state: &State, view: &mut Observations, now: Time, request: &mut Request) -> bool {
         let rng = &mut self.rng;
         match request {
             Request::Heartbeat(heartbeat) => false_heartbeat(rng, state, heartbeat),
@@ -105,7 +105,7 @@ impl Lies {
                 .nodes()
                 .get(&heartbeat.node)
                 .is_some_and(|it| it.run == heartbeat.run);
-            if mark.walk.is_none() && is_heard {
+            if mark.range.is_none() && is_heard {
                 said.last = mark.frozen;
             }
         }
@@ -129,7 +129,7 @@ impl Lies {
     }
 
     /// Rule T3: no joiner passes that lacks a snapshot which all members have.
-    fn admit_all(&mut self, ctx: &mut Ctx<'_>, state: &State, view: &mut View) {
+    fn admit_all(&mut self, ctx: &mut Ctx<'_>, state: &State, view: &mut Observations) {
         self.lower_owed(state);
         for (id, group) in state.groups().iter().filter(|(_, group)| !group.joining.is_empty()) {
             let volume = &state.volumes()[&id.volume];
@@ -144,7 +144,7 @@ impl Lies {
                 cause: String::new(),
             };
             let mut command = ConfigureGroups {
-                volume: Selector::Id(id.volume),
+                volume: VolumeRef::Id(id.volume),
                 generation: volume.generation,
                 changes: vec![change],
             };
@@ -185,7 +185,7 @@ impl Lies {
 fn false_heartbeat(rng: &mut Rng, state: &State, heartbeat: &mut Heartbeat) {
     let unasked = state.groups().keys().map(|&group| Mark {
         group,
-        walk: None,
+        range: None,
         frozen: Version::ZERO,
         digest: None,
     });

@@ -12,8 +12,8 @@ use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, NodeError, Ticket};
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, InitCluster, Selector};
-use cairn_meta::state::model::{Device, Group, Purpose, State};
+use cairn_meta::state::command::{Command, InitCluster, VolumeRef};
+use cairn_meta::state::model::{Device, Group, MovePurpose, State};
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
@@ -90,7 +90,7 @@ impl MetaActor {
     /// A process that has just started. Panics when the log can't be used: nothing in the simulation damages it.
     pub fn new(setup: MetaSetup) -> MetaActor {
         let mut config = NodeConfig::new(u64::from(setup.index) + 1, u64::from(setup.run) + 1);
-        (config.snapshot_entries, config.kept_entries) = setup.snapshots;
+        (config.snapshot_entries, config.retained_entries) = setup.snapshots;
         (config.level, config.planted) = (setup.level, setup.planted);
         let mut log = setup.log;
         log.delay_snapshots(8 * u32::from(setup.index));
@@ -172,7 +172,10 @@ impl MetaActor {
             _ if self.is_superseded => None,
             // A tick that is due meanwhile comes late.
             Some(until) => Some(until),
-            None => earliest([self.node.poll_timeout(), self.node.leads().then(|| self.healing.due())]),
+            None => earliest([
+                self.node.poll_timeout(),
+                self.node.is_ready_leader().then(|| self.healing.due()),
+            ]),
         }
     }
 
@@ -191,7 +194,7 @@ impl MetaActor {
             }
             self.drive(ctx);
         }
-        if self.writing_until.is_none() && self.node.leads() {
+        if self.writing_until.is_none() && self.node.is_ready_leader() {
             self.heal(ctx);
             self.run_snapshot_jobs(ctx);
             self.lead_upgrade(ctx);
@@ -215,7 +218,7 @@ impl MetaActor {
         for command in commands {
             ctx.note(format_args!("heals: {command:?}"));
             if let (Command::MoveMember(moving), Some(sizes)) = (&command, &self.sizes)
-                && moving.purpose != Purpose::Safety
+                && moving.purpose != MovePurpose::Safety
             {
                 ctx.out
                     .push(Output::Moves(judge_move(self.node.state(), sizes, moving)));
@@ -245,10 +248,10 @@ impl MetaActor {
                 }
             }
             Msg::Call { id, mut request } => {
-                if let Some(lies) = self.lies.as_mut().filter(|_| self.node.leads()) {
+                if let Some(lies) = self.lies.as_mut().filter(|_| self.node.is_ready_leader()) {
                     lies.tell(ctx, self.node.state(), &mut self.healing.view, from, &mut request);
                 }
-                if self.node.leads()
+                if self.node.is_ready_leader()
                     && let Some(answer) = self
                         .healing
                         .heard(self.node.state(), ctx.now, &request)
@@ -259,7 +262,7 @@ impl MetaActor {
                 }
                 // A new leader takes proposals before its state is complete. The server checks those too.
                 if self.lies.is_some()
-                    && !self.node.leads()
+                    && !self.node.is_ready_leader()
                     && self.node.status().leader == self.node.status().id
                     && let Some(answer) = self.healing.judge(self.node.state(), ctx.now, &mut request)
                 {
@@ -276,7 +279,7 @@ impl MetaActor {
                 }
                 self.asked.insert(ticket, Asked { from, id, request });
             }
-            Msg::TaskAnswer(answer) => self.orders.snapshot_jobs.heard(answer),
+            Msg::TaskAnswer(answer) => self.orders.snapshot_jobs.handle_response(answer),
             Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
         }
     }
@@ -314,7 +317,7 @@ impl MetaActor {
 
     /// The first leader gives the cluster its id.
     fn found(&mut self, ctx: &mut Ctx<'_>) {
-        if self.bootstrap || !self.node.leads() || self.node.state().cluster().is_some() {
+        if self.bootstrap || !self.node.is_ready_leader() || self.node.state().cluster().is_some() {
             return;
         }
         self.bootstrap = true;
@@ -335,7 +338,7 @@ impl MetaActor {
                 let to = Process::Meta(u8::try_from(to - 1).expect("few members"));
                 ctx.send(to, Msg::Raft(message.into()));
             }
-            MetaAction::Answer(ticket, answer) => {
+            MetaAction::Completed(ticket, answer) => {
                 if let Some(proposer) = self.orders.proposed.remove(&ticket) {
                     return self.proposal_ended(ctx, proposer, answer);
                 }
@@ -362,10 +365,10 @@ impl MetaActor {
         }
     }
 
-    fn answer(&self, request: &Request, answer: raft::Answer) -> Answer {
+    fn answer(&self, request: &Request, answer: raft::RequestOutcome) -> Answer {
         let state = self.node.state();
         match answer {
-            raft::Answer::Applied(result) => match *result {
+            raft::RequestOutcome::Applied(result) => match *result {
                 Ok(outcome) => Answer::Done {
                     cluster: state.cluster().unwrap_or_default(),
                     devices: match &outcome {
@@ -379,13 +382,13 @@ impl MetaActor {
                 Err(refusal) if refusal.code == Code::FeatureLevel => Answer::Unknown,
                 Err(refusal) => Answer::Refused(refusal),
             },
-            raft::Answer::Readable => look(state, request),
-            raft::Answer::Refused(refusal) if refusal.code == Code::NotLeader => {
+            raft::RequestOutcome::Readable => look(state, request),
+            raft::RequestOutcome::Refused(refusal) if refusal.code == Code::NotLeader => {
                 let leader = self.node.status().leader;
                 Answer::NotLeader((leader > 0).then(|| (leader - 1) as u8))
             }
-            raft::Answer::Refused(refusal) if refusal.code == Code::InvalidArgument => Answer::Refused(refusal),
-            raft::Answer::Refused(_) | raft::Answer::Unknown(_) => Answer::Unknown,
+            raft::RequestOutcome::Refused(refusal) if refusal.code == Code::InvalidArgument => Answer::Refused(refusal),
+            raft::RequestOutcome::Refused(_) | raft::RequestOutcome::Unknown(_) => Answer::Unknown,
         }
     }
 }
@@ -397,7 +400,7 @@ pub(crate) fn unix_ms(now: Time) -> u64 {
 
 fn look(state: &State, request: &Request) -> Answer {
     if let Request::Volume(id) = request
-        && let Err(refusal) = state.find(&Selector::Id(*id))
+        && let Err(refusal) = state.find(&VolumeRef::Id(*id))
         && refusal.code == Code::Recovering
     {
         return Answer::Refused(refusal);
@@ -408,7 +411,7 @@ fn look(state: &State, request: &Request) -> Answer {
         Request::Volumes => Answer::Volumes(state.volumes().iter().map(|(id, v)| (*id, v.clone())).collect()),
         Request::Inventory(device, held) => {
             let unneeded = |held: &&HeldReplica| {
-                state.is_deleted(held.group.volume) || state.is_unnamed(held.group, device, held.epoch)
+                state.is_deleted(held.group.volume) || state.may_drop_replica(held.group, device, held.epoch)
             };
             Answer::Unneeded(held.iter().filter(unneeded).copied().collect())
         }
@@ -429,7 +432,7 @@ fn placed(state: &State, id: VolumeId) -> Option<Placed> {
 }
 
 fn devices_of(state: &State, groups: &[Group]) -> Vec<(DeviceId, Device)> {
-    let named: BTreeSet<&DeviceId> = groups.iter().flat_map(Group::named).collect();
+    let named: BTreeSet<&DeviceId> = groups.iter().flat_map(Group::listed_devices).collect();
     let known = named
         .into_iter()
         .filter_map(|id| Some((*id, state.devices().get(id)?.clone())));

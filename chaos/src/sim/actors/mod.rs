@@ -14,7 +14,7 @@ mod tables;
 
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
-use cairn_proto::disk::{DiskDone, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskOp};
 use cairn_proto::ids::{Generation, Layer, VolumeId};
 use cairn_proto::time::Time;
 
@@ -65,7 +65,7 @@ pub enum Input {
     /// The network brings something.
     Net(Delivery<Msg>),
     /// The device has finished something.
-    Disk(DiskDone),
+    Disk(DiskCompletion),
     /// A guest, or who runs it, wants something of a client.
     Guest(client::Wish),
     /// The operator is told to do something.

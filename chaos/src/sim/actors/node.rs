@@ -12,8 +12,7 @@ use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, Regi
 use cairn_meta::state::model::FailureDomain;
 use cairn_meta::state::recovery::NoteFound;
 use cairn_proto::capability::Capability;
-use cairn_proto::disk::{DiskDone, DiskGeometry};
-use cairn_proto::found::FoundVolume;
+use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, GroupId, NodeId, Version};
 use cairn_proto::keys::Roots;
 use cairn_proto::level::FEATURE_LEVEL;
@@ -22,9 +21,10 @@ use cairn_proto::marks::Mark;
 use cairn_proto::message::{Envelope, FailureKind, Message, Purpose, ReadSnapshot};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
+use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote, ReplicaStore,
+    ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, RemotePeer, ReplicaStore,
 };
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
@@ -97,7 +97,7 @@ trait Host: Any {
     fn inventory(&self) -> Vec<HeldReplica>;
     fn frozen(&self, group: GroupId) -> Version;
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
-    fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)>;
+    fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)>;
 }
 
 impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
@@ -121,14 +121,14 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     }
 
     fn frozen(&self, group: GroupId) -> Version {
-        DeviceHost::frozen(self, group)
+        DeviceHost::frozen_cut(self, group)
     }
 
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark> {
         DeviceHost::marks(self, now, questions)
     }
-    fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
-        Some((self.incarnation(), self.found(self.incarnation())?))
+    fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
+        Some((self.incarnation(), self.stored_volumes(self.incarnation())?))
     }
 }
 
@@ -150,7 +150,7 @@ pub struct NodeActor {
     asked_marks: Vec<Mark>,
     held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
-    reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
+    reporting: Option<(u64, ClusterIncarnation, Vec<VolumeReport>)>,
     /// How often a thief has tried a capability here.
     thefts: u64,
     /// The cuts of the reads that were repeated with a later one.
@@ -206,7 +206,7 @@ impl NodeActor {
     }
 
     /// The incarnation of its device, and what the device holds; `None` while it can't be listed.
-    pub fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+    pub fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
         match &self.stage {
             Stage::Serving(host) => host.listing(),
             _ => None,
@@ -292,12 +292,12 @@ impl NodeActor {
     /// Its process is about to end in order.
     pub(in crate::sim) fn stop(&mut self, ctx: &mut Ctx<'_>) {
         if let Some(host) = self.real_host().filter(|_| ctx.levels.of(ctx.me) == FEATURE_LEVEL) {
-            host.tell_stopping();
+            host.notify_stopping();
             self.act(ctx);
         }
     }
 
-    fn disk_done(&mut self, ctx: &mut Ctx<'_>, done: DiskDone) {
+    fn disk_done(&mut self, ctx: &mut Ctx<'_>, done: DiskCompletion) {
         match &mut self.stage {
             Stage::Opening(store) => store.handle_disk(ctx.now, done),
             Stage::Serving(host) => host.handle(ctx.now, HostEvent::Disk(done)),
@@ -325,7 +325,7 @@ impl NodeActor {
             Delivery::Closed { link, .. } => match self.links.remove(&link) {
                 Some(peer) => {
                     self.peers.remove(&peer);
-                    HostEvent::PeerEnded { peer }
+                    HostEvent::PeerDisconnected { peer }
                 }
                 None => HostEvent::Disconnected { conn: ConnId(link.0) },
             },
@@ -339,7 +339,7 @@ impl NodeActor {
                         ctx.net.close(ctx.world, link, Side::Caller);
                         let peer = self.links.remove(&link).expect("it was just there");
                         self.peers.remove(&peer);
-                        HostEvent::PeerEnded { peer }
+                        HostEvent::PeerDisconnected { peer }
                     }
                 }
             }
@@ -431,7 +431,7 @@ impl NodeActor {
     fn refusal_of(
         &mut self,
         ctx: &mut Ctx<'_>,
-        remote: Option<Remote>,
+        remote: Option<RemotePeer>,
         messages: Vec<Message>,
     ) -> Result<FailureKind, Vec<HostAction>> {
         self.act(ctx);
@@ -503,9 +503,9 @@ impl NodeActor {
                     ctx.note(format_args!("closes {conn}: {reason}"));
                     ctx.net.close(ctx.world, Link(conn.0), Side::Callee);
                 }
-                HostAction::Reach { peer, card } => {
+                HostAction::Dial { peer, card } => {
                     let Some(node) = node_at(card.address()) else {
-                        host.handle(ctx.now, HostEvent::PeerEnded { peer });
+                        host.handle(ctx.now, HostEvent::PeerDisconnected { peer });
                         continue;
                     };
                     let link = ctx.net.connect(ctx.world, ctx.me, node);
@@ -697,7 +697,7 @@ impl NodeActor {
     }
 
     /// Sends the next page of a listing. A page has one volume, so that faults strike between pages.
-    fn send_page(&mut self, ctx: &mut Ctx<'_>, incarnation: ClusterIncarnation, mut rest: Vec<FoundVolume>) {
+    fn send_page(&mut self, ctx: &mut Ctx<'_>, incarnation: ClusterIncarnation, mut rest: Vec<VolumeReport>) {
         let page = NoteFound {
             device: self.setup.device,
             incarnation,
@@ -727,7 +727,7 @@ impl NodeActor {
             return;
         }
         if let Some(Answer::Heard(digest) | Answer::SendFound(digest) | Answer::SendMarks(digest, ..)) = answer {
-            self.held.answered(digest);
+            self.held.handle_response(digest);
             self.follow_level(ctx);
         }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
@@ -739,7 +739,7 @@ impl NodeActor {
                 ctx.note(format_args!("is registered as {node}: {devices:?}"));
                 // A device that another node serves still, as far as meta knows: later.
                 let is_refused = devices.iter().any(|device| device.refusal.is_some());
-                let must_confirm = !self.confirms_forgot && devices.iter().any(|device| device.forgot);
+                let must_confirm = !self.confirms_forgot && devices.iter().any(|device| device.lost_writes);
                 self.confirms_forgot |= must_confirm;
                 self.registered = (!is_refused && !must_confirm).then_some(node);
                 self.beat_at = again;

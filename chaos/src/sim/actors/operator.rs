@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, Selector};
+use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, VolumeRef};
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
@@ -166,7 +166,7 @@ impl OperatorActor {
     fn grow(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, size_bytes: u64) {
         let command = Command::GrowVolume(GrowVolume {
             force: true,
-            volume: Selector::Id(id),
+            volume: VolumeRef::Id(id),
             size_bytes,
             silent: self.gone.clone(),
         });

@@ -99,7 +99,7 @@ impl RepairWorkerActor {
         self.ask_at = Some(ctx.now + INTERVAL);
         if let Some(Answer::RepairTasks(node, tasks)) = answer {
             self.client.cares_for(node);
-            self.plan.told(ctx.now, &tasks);
+            self.plan.update(ctx.now, &tasks);
         }
     }
 

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_meta::state::State;
 use cairn_meta::state::model::Volume;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{
     ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, Layer, Revision, VolumeId,
 };
 use cairn_proto::limits::SECTOR_BYTES;
+use cairn_proto::volume_report::VolumeReport;
 
 use crate::checker::history::{Broken, End, Op, OpKind, OpNumber};
 use crate::sim::actors::Actor;
@@ -43,7 +43,7 @@ pub(in crate::sim) struct Seen {
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
     /// The first listing of each node for the current incarnation.
-    pub(super) listings: BTreeMap<u8, Vec<FoundVolume>>,
+    pub(super) listings: BTreeMap<u8, Vec<VolumeReport>>,
 }
 
 impl Seen {
@@ -129,13 +129,16 @@ impl Seen {
     pub(super) fn is_double_loss(&self, state: &State) -> bool {
         self.writers.iter().any(|((id, age), (in_sync, quorum))| {
             let found = state
-                .found()
+                .discovered()
                 .get(&id.volume)
                 .and_then(|found| found.groups.get(&id.index));
-            let absent: Vec<&DeviceId> = in_sync.iter().filter(|device| state.wants_found(device)).collect();
+            let absent: Vec<&DeviceId> = in_sync
+                .iter()
+                .filter(|device| state.awaits_replica_report(device))
+                .collect();
             found.is_some_and(|found| {
                 let is_unknown = absent.iter().any(|device| !found.config.in_sync.contains(device));
-                *age > found.config.age() && absent.len() >= *quorum && is_unknown
+                *age > found.config.order_key() && absent.len() >= *quorum && is_unknown
             })
         })
     }
@@ -143,15 +146,15 @@ impl Seen {
     /// What a device has taken from an older incarnation since it was listed.
     fn outdated_news(
         &self,
-        listed: Option<&FoundVolume>,
-        now: &FoundVolume,
+        listed: Option<&VolumeReport>,
+        now: &VolumeReport,
         current: ClusterIncarnation,
     ) -> Option<&'static str> {
         let is_old_grant = self
             .grants
             .get(&(now.volume, now.sealed))
             .is_some_and(|(_, last)| *last < current);
-        let is_old_descriptor = now.descriptor.as_ref().is_some_and(|it| it.age().0 < current);
+        let is_old_descriptor = now.descriptor.as_ref().is_some_and(|it| it.order_key().0 < current);
         let mut old_groups = now
             .groups
             .iter()
@@ -195,7 +198,7 @@ impl World {
     }
 
     /// What a running node would list now, and for which incarnation.
-    pub(in crate::sim) fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+    pub(in crate::sim) fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
         match self.slots.get(&Process::Node(node))?.actor.as_ref()? {
             Actor::Node(actor) => actor.listing(),
             _ => None,
@@ -271,15 +274,15 @@ impl World {
             .get(&(Process::Client(session.client), op.volume));
         let held_since = hold.and_then(|hold| hold.epochs.get(&(of_session, index)));
         let epoch = held_since.copied().unwrap_or(group.epoch);
-        let describes = |found: &FoundVolume, bytes: u64| {
+        let describes = |found: &VolumeReport, bytes: u64| {
             let known = found
                 .descriptor
                 .as_ref()
-                .map(|it| self.recoveries.seen.sizes.get(&(op.volume, it.age())));
+                .map(|it| self.recoveries.seen.sizes.get(&(op.volume, it.order_key())));
             found.volume == op.volume
                 && known.is_some_and(|it| it.is_none_or(|(size, groups)| *size >= bytes && *groups > index.0))
         };
-        let count = |shows: &dyn Fn(&FoundVolume) -> bool| {
+        let count = |shows: &dyn Fn(&VolumeReport) -> bool| {
             let nodes = 0..self.options.nodes;
             nodes
                 .filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)))

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use cairn_meta::state::State;
 use cairn_meta::state::command::Command;
-use cairn_meta::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Sight};
+use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, FinishRecovery};
 use cairn_proto::ids::{ClusterIncarnation, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_testkit::rng::Rng;
@@ -310,7 +310,7 @@ impl World {
         let has_all = |state: &&State| {
             self.present_nodes()
                 .iter()
-                .all(|node| !state.wants_found(&self.setup.device(*node)))
+                .all(|node| !state.awaits_replica_report(&self.setup.device(*node)))
         };
         self.newest_state().filter(has_all)
     }
@@ -366,9 +366,9 @@ impl World {
             let Some(state) = world.state_with_all_reports().cloned() else {
                 return Ok(false);
             };
-            for (&volume, found) in state.found() {
+            for (&volume, found) in state.discovered() {
                 // A member may never have had a copy. All devices are there, so accepting the loss must lose nothing.
-                let accept_loss = found.sight(&state.recovery().heard) != Sight::Whole;
+                let accept_loss = found.coverage(&state.recovery().reported) != Coverage::Complete;
                 world.count(if accept_loss { "adopt-short" } else { "adopt" });
                 world.command(
                     AdoptVolume {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_meta::state::command::DeleteSnapshots;
-use cairn_meta::state::history::Kind;
+use cairn_meta::state::history::SnapshotKind;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
@@ -113,7 +113,7 @@ impl World {
                 .history
                 .snapshots
                 .iter()
-                .filter(|(_, it)| it.kind == Kind::Kept && self.users.rng.permille(share));
+                .filter(|(_, it)| it.kind == SnapshotKind::Live && self.users.rng.permille(share));
             snapshots.extend(kept.map(|(layer, _)| (*id, *layer)));
         }
         if !snapshots.is_empty() {
@@ -219,7 +219,7 @@ impl World {
         let volumes = self.watched_state().filter(|_| self.options.snapshots)?.volumes();
         let (id, volume) = volumes.iter().find(|(id, volume)| {
             let flattens = self.users.flattening.contains(id) && volume.history.origin.is_some();
-            (flattens || (volume.holder.is_none() && volume.history.is_untold())) && !self.needs_operator(**id)
+            (flattens || (volume.holder.is_none() && volume.history.is_table_pending())) && !self.needs_operator(**id)
         })?;
         Some(format!("volume {id} is not flattened, or not told: {volume:?}"))
     }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use cairn_meta::snapshot_jobs::Wish;
+use cairn_meta::snapshot_jobs::JobRequest;
 use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
-use cairn_meta::state::history::{Details, Target};
+use cairn_meta::state::history::{RollbackTarget, SnapshotOptions};
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::CHUNK_BYTES;
@@ -106,11 +106,11 @@ impl World {
             .into_iter()
             .map(|id| (id, format!("order-{}", self.users.requests.len())))
             .collect();
-        let details = Details {
+        let details = SnapshotOptions {
             id: self.users.next_id(),
-            ..Details::default()
+            ..SnapshotOptions::default()
         };
-        self.order(Order::Wish(Wish::Snapshots { names, details }), Vec::new())
+        self.order(Order::Wish(JobRequest::Snapshots { names, details }), Vec::new())
     }
 
     fn take_one(&mut self) -> Option<Result<(), Broken>> {
@@ -190,7 +190,7 @@ impl World {
                 ..
             } = self.users.taken[*source];
             let record = self.record_of(volume).expect("it has a living snapshot");
-            targets.push(Target {
+            targets.push(RollbackTarget {
                 volume,
                 snapshot,
                 generation: record.generation,
@@ -209,7 +209,7 @@ impl World {
             force,
             keep_undone: self.users.rng.permille(600),
         };
-        Some(self.order(Order::Wish(Wish::RollBack(rollback)), sources))
+        Some(self.order(Order::Wish(JobRequest::RollBack(rollback)), sources))
     }
 
     fn clone_one(&mut self) -> Option<Result<(), Broken>> {

@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_client::core::api::VolumeHandle;
-use cairn_meta::snapshot_jobs::Wish;
-use cairn_meta::state::command::{Command, FlattenVolume, Selector};
-use cairn_meta::state::history::{Kind, RequestId, Snapshot};
+use cairn_meta::snapshot_jobs::JobRequest;
+use cairn_meta::state::command::{Command, FlattenVolume, VolumeRef};
+use cairn_meta::state::history::{RequestId, Snapshot, SnapshotKind};
 use cairn_meta::state::model::Volume;
 use cairn_meta::state::{Refusal, State};
 use cairn_proto::ids::{ClusterIncarnation, Generation, Layer, TableRevision, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
-use cairn_proto::views::Kept;
+use cairn_proto::views::Visibility;
 use cairn_testkit::rng::Rng;
 
 use super::actors::meta::Order;
@@ -145,7 +145,7 @@ impl Users {
     /// For each such request: whether it was forced.
     fn rollbacks_of(&self, volume: VolumeId) -> impl Iterator<Item = bool> {
         self.requests.iter().filter_map(move |request| match &request.order {
-            Order::Wish(Wish::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
+            Order::Wish(JobRequest::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
                 Some(it.force)
             }
             _ => None,
@@ -295,7 +295,7 @@ impl World {
         } else if self.users.flattening.contains(&id) && record.history.origin.is_some() && !record.history.flatten {
             let order = Order::Command(
                 FlattenVolume {
-                    volume: Selector::Id(id),
+                    volume: VolumeRef::Id(id),
                 }
                 .into(),
             );
@@ -356,7 +356,7 @@ impl World {
             kind,
             ..
         } = *snapshot;
-        let is_new = kind == Kind::Kept
+        let is_new = kind == SnapshotKind::Live
             && users
                 .taken
                 .iter()
@@ -478,7 +478,7 @@ impl World {
                     .table?
                     .table
                     .view(taken.layer)
-                    .map(|view| view.cut == taken.cut && view.kept != Kept::No)
+                    .map(|view| view.cut == taken.cut && view.visibility != Visibility::Hidden)
             };
             if !taken.is_on_devices && !taken.may_vanish {
                 let members = self.in_sync_nodes(self.group_at(self.index_of(taken.volume), 0));

@@ -9,17 +9,17 @@ use cairn_api::admin::Principal;
 use cairn_api::{ClientError, Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_client::accounts::group_id;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::keys::{Roots, SecretKey};
-use cairn_trust::{Certificate, Credential, Role, draw_key, whole_file};
+use cairn_trust::{Certificate, Credential, Role, atomic_file, generate_key};
 use clap::{Args, Subcommand};
 use rustix::fs::{Access, FileType, Mode};
 use serde_json::json;
 
 use super::{block_on, since, utc};
 use crate::args::Global;
-use crate::context::{Found, client_of, command_config, credential};
+use crate::context::{LoadedCredential, client_of, command_config, credential};
 use crate::limits::META_DEADLINE;
 use crate::output::{self, Table};
 
@@ -162,27 +162,27 @@ pub(crate) struct AssignDevice {
 }
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
-    let Found {
+    let LoadedCredential {
         path, credential: own, ..
     } = credential(global, &command_config(global)?)?;
-    let asker = Asker {
+    let session = AccessSession {
         meta: client_of(&own).with_deadline(META_DEADLINE),
         path,
-        own,
+        credential: own,
         json: global.json,
     };
     block_on(async {
         match command {
-            AccessCommand::Create(args) => asker.create(args).await,
-            AccessCommand::List => asker.list().await,
-            AccessCommand::Rotate(args) if args.finish => asker.finish(args).await,
-            AccessCommand::Rotate(args) => asker.rotate(args).await,
-            AccessCommand::Revoke(args) => asker.revoke(args).await,
-            AccessCommand::RotateRoot(args) => asker.rotate_root(args).await,
-            AccessCommand::Refresh => asker.refresh().await,
-            AccessCommand::Confirm { name } => asker.confirm(name).await,
-            AccessCommand::Ca => asker.ca().await,
-            AccessCommand::AssignDevice(args) => asker.assign_device(args).await,
+            AccessCommand::Create(args) => session.create(args).await,
+            AccessCommand::List => session.list().await,
+            AccessCommand::Rotate(args) if args.finish => session.finish(args).await,
+            AccessCommand::Rotate(args) => session.rotate(args).await,
+            AccessCommand::Revoke(args) => session.revoke(args).await,
+            AccessCommand::RotateRoot(args) => session.rotate_root(args).await,
+            AccessCommand::Refresh => session.refresh().await,
+            AccessCommand::Confirm { name } => session.confirm(name).await,
+            AccessCommand::Ca => session.ca().await,
+            AccessCommand::AssignDevice(args) => session.assign_device(args).await,
         }
     })
 }
@@ -219,23 +219,23 @@ fn row(principal: &Principal) -> [String; 6] {
     ]
 }
 
-pub(super) struct Asker {
+pub(super) struct AccessSession {
     pub(super) meta: MetaClient,
-    pub(super) own: Credential,
+    pub(super) credential: Credential,
     pub(super) path: PathBuf,
     pub(super) json: bool,
 }
 
-impl Asker {
-    pub(super) fn failed(&self, doing: String) -> impl FnOnce(ClientError) -> Failure {
+impl AccessSession {
+    pub(super) fn map_error(&self, doing: String) -> impl FnOnce(ClientError) -> Failure {
         move |error| Failure::of_meta(&doing, &self.meta.endpoints(), &error)
     }
 
     async fn create(&self, args: &CreateAccess) -> Result<(), Failure> {
         if args.roles == [Role::Guest] && !args.volumes.is_empty() && args.to.pem.is_none() {
-            output::say("cairn: QEMU and libnbd can't read a credential file: --pem DIR writes their files");
+            output::print_stderr("cairn: QEMU and libnbd can't read a credential file: --pem DIR writes their files");
         }
-        let key = draw_key();
+        let key = generate_key();
         let group = self.prepare(&args.name, &args.to)?;
         let request = admin::CreatePrincipalRequest {
             name: args.name.clone(),
@@ -249,12 +249,12 @@ impl Asker {
             force: args.force,
         };
         let issued = self.meta.create_principal(request).await;
-        let issued = issued.map_err(self.failed(format!("create credential `{}`", args.name)))?;
+        let issued = issued.map_err(self.map_error(format!("create credential `{}`", args.name)))?;
         self.deliver(issued, key, &args.to, group)
     }
 
     async fn rotate(&self, args: &RotateAccess) -> Result<(), Failure> {
-        let key = draw_key();
+        let key = generate_key();
         let group = self.prepare(&args.name, &args.to)?;
         let request = admin::RotatePrincipalRequest {
             name: args.name.clone(),
@@ -262,7 +262,7 @@ impl Asker {
             lifetime_ms: args.expires.map(millis),
         };
         let issued = self.meta.rotate_principal(request).await;
-        let issued = issued.map_err(self.failed(format!("rotate credential `{}`", args.name)))?;
+        let issued = issued.map_err(self.map_error(format!("rotate credential `{}`", args.name)))?;
         self.deliver(issued, key, &args.to, group)
     }
 
@@ -281,10 +281,10 @@ impl Asker {
         if let Some(path) = &to.out {
             writable(&path.with_file_name("."))?;
             // Overwrite only an older file of the same credential: any other file could be the only copy of a key.
-            let is_same = |old: Credential| old.name == name && old.cluster == self.own.cluster;
+            let is_same = |old: Credential| old.name == name && old.cluster == self.credential.cluster;
             if path.exists() && !Credential::load(path).is_ok_and(is_same) {
                 let what = format!("{} exists, and is not the credential `{name}`", path.display());
-                return Err(Failure::new(Kind::Exists, what).hint("Choose another file with --out."));
+                return Err(Failure::new(FailureKind::Exists, what).hint("Choose another file with --out."));
             }
         }
         Ok(group)
@@ -300,10 +300,13 @@ impl Asker {
         let principal = &issued.principal.unwrap_or_default();
         let name = &principal.name;
         let roots = Roots::from_bytes(&issued.roots);
-        let own = self.own.refreshed(&roots, None).unwrap_or_else(|| self.own.clone());
+        let own = self
+            .credential
+            .refreshed(&roots, None)
+            .unwrap_or_else(|| self.credential.clone());
         let is_meta = has(principal, Role::Meta);
         let new = Credential {
-            cluster: self.own.cluster,
+            cluster: self.credential.cluster,
             meta: issued.members,
             roots,
             name: name.clone(),
@@ -320,13 +323,13 @@ impl Asker {
                 let text = new.text();
                 make_output_private();
                 if self.json {
-                    return output::print_json(&output::With {
+                    return output::print_json(&output::MergedJson {
                         message: Json(principal),
                         more: json!({ "credential": *text }),
                     });
                 }
                 output::print(&text)?;
-                output::say(format_args!("cairn: credential `{name}`: {}", advice(principal)));
+                output::print_stderr(format_args!("cairn: credential `{name}`: {}", advice(principal)));
                 return Ok(());
             }
         };
@@ -343,13 +346,13 @@ impl Asker {
 
     async fn finish(&self, args: &RotateAccess) -> Result<(), Failure> {
         let name = &args.name;
-        let question = format!("Revoke the old key of `{name}`? Its remaining users are shut out");
+        let prompt = format!("Revoke the old key of `{name}`? Its remaining users are shut out");
         let doing = format!("finish the rotation of `{name}`");
-        let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
+        let response = super::run_confirmed(&self.meta, &doing, (&prompt, args.yes), async |meta| {
             meta.finish_rotation(admin::FinishRotationRequest { name: name.clone() })
                 .await
         });
-        let principal = answer.await?;
+        let principal = response.await?;
         output::show(self.json, &Json(&principal), || {
             format!("valid keys of `{name}`: {}\n", principal.keys.join(", "))
         })
@@ -358,21 +361,21 @@ impl Asker {
     async fn revoke(&self, args: &RevokeAccess) -> Result<(), Failure> {
         let name = &args.name;
         if !self.json {
-            let told = super::explain::preview_principal(&self.meta, name).await;
-            told.map_err(self.failed(format!("revoke credential `{name}`")))?;
+            let previewed = super::explain::preview_principal(&self.meta, name).await;
+            previewed.map_err(self.map_error(format!("revoke credential `{name}`")))?;
         }
-        let question = format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed");
+        let prompt = format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed");
         let doing = format!("revoke credential `{name}`");
-        let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
+        let response = super::run_confirmed(&self.meta, &doing, (&prompt, args.yes), async |meta| {
             meta.revoke_principal(admin::RevokePrincipalRequest {
                 name: name.clone(),
                 force: args.force,
             })
             .await
         });
-        let principal = answer.await?;
+        let principal = response.await?;
         if has(&principal, Role::Meta) {
-            output::say(format_args!(
+            output::print_stderr(format_args!(
                 "cairn: the file of `{name}` has the cluster key, which is NOT revoked: run `cairn access rotate-root`"
             ));
         }
@@ -386,7 +389,7 @@ impl Asker {
             .meta
             .all_principals()
             .await
-            .map_err(self.failed("list the credentials".to_string()))?;
+            .map_err(self.map_error("list the credentials".to_string()))?;
         output::show(self.json, &Json(&all), || {
             let mut table = Table::new(&["NAME", "ROLES", "VOLUMES", "KEY", "EXPIRES", "STATE"]);
             all.principals.iter().for_each(|principal| table.row(row(principal)));
@@ -399,21 +402,21 @@ impl Asker {
     }
 
     async fn confirm(&self, name: &str) -> Result<(), Failure> {
-        let answer = self
+        let response = self
             .meta
             .confirm_principal(admin::ConfirmPrincipalRequest { name: name.to_string() })
             .await;
-        let principal = answer.map_err(self.failed(format!("confirm credential `{name}`")))?;
+        let principal = response.map_err(self.map_error(format!("confirm credential `{name}`")))?;
         output::show(self.json, &Json(&principal), || {
             format!("`{name}` ({}) has its rights again\n", principal.keys.join(", "))
         })
     }
 
     async fn ca(&self) -> Result<(), Failure> {
-        let answer = self.meta.refresh_credential(Default::default()).await;
+        let response = self.meta.refresh_credential(Default::default()).await;
         let pem = pem_of(
-            answer
-                .map_err(self.failed("get the root's certificate".to_string()))?
+            response
+                .map_err(self.map_error("get the root's certificate".to_string()))?
                 .root_certificates,
         );
         output::show(self.json, &json!({ "pem": pem }), || pem.clone())
@@ -421,14 +424,14 @@ impl Asker {
 
     async fn assign_device(&self, args: &AssignDevice) -> Result<(), Failure> {
         let AssignDevice { device, name } = args;
-        let answer = self
+        let response = self
             .meta
             .assign_device(admin::AssignDeviceRequest {
                 device: device.to_string(),
                 name: name.clone(),
             })
             .await;
-        let assigned = answer.map_err(self.failed(format!("assign device {device}")))?;
+        let assigned = response.map_err(self.map_error(format!("assign device {device}")))?;
         output::show(self.json, &Json(&assigned), || {
             format!("`{name}` may serve device {device} now: start its node again\n")
         })
@@ -459,7 +462,7 @@ fn make_output_private() {
     if rustix::fs::fstat(&out).is_ok_and(|found| is_open_file(found.st_mode))
         && let Err(error) = rustix::fs::fchmod(&out, Mode::RUSR | Mode::WUSR)
     {
-        output::say(format_args!(
+        output::print_stderr(format_args!(
             "cairn: others can read the output ({error}): chmod 600 it"
         ));
     }
@@ -471,7 +474,7 @@ fn pem_of(certificates: Vec<Vec<u8>>) -> String {
 
 fn write_pem(dir: &Path, credential: &Credential, roots: &str, group: Option<u32>) -> std::io::Result<()> {
     let mode = if group.is_some() { 0o640 } else { 0o600 };
-    whole_file::write_for(&dir.join("client-key.pem"), mode, (None, group), &credential.key_pem())?;
-    whole_file::write(&dir.join("client-cert.pem"), 0o644, &credential.certificate.pem())?;
-    whole_file::write(&dir.join("ca-cert.pem"), 0o644, roots)
+    atomic_file::write_with_owner(&dir.join("client-key.pem"), mode, (None, group), &credential.key_pem())?;
+    atomic_file::write(&dir.join("client-cert.pem"), 0o644, &credential.certificate.pem())?;
+    atomic_file::write(&dir.join("ca-cert.pem"), 0o644, roots)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use cairn_api::{admin, internal};
 use cairn_export::{AttachError, CONTROL_SOCKET};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Args;
 use serde_json::json;
 
@@ -101,7 +101,7 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
         "libvirt_disk": xml, "libvirt_memory": MEMORY_XML,
     });
     if args.libvirt && !global.json {
-        output::say(format!("The domain also needs: {MEMORY_XML}"));
+        output::print_stderr(format!("The domain also needs: {MEMORY_XML}"));
     }
     output::show(global.json, &record, || match args.libvirt {
         true => xml,
@@ -111,7 +111,7 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
 
 /// Makes this host's export create the vhost-user socket of a new volume immediately, so that the next command can
 /// hot-plug it. Does nothing unless the export is configured for libvirt.
-pub(super) async fn hasten_socket(global: &Global, volume: &str) {
+pub(super) async fn create_socket_now(global: &Global, volume: &str) {
     let export = command_config(global).ok().and_then(|config| config.export);
     if let Some(dir) = export.filter(|export| export.libvirt).and_then(|export| export.dir) {
         // Errors can be ignored: the export discovers the new volume by itself within a second.
@@ -176,17 +176,20 @@ pub(super) fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
     let what = format!("can't {doing} in {}: {error}", dir.display());
     match error {
         AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Failure::new(Kind::Denied, what).hint("Run the command as root, or as the export's user.")
+            Failure::new(FailureKind::Denied, what).hint("Run the command as root, or as the export's user.")
         }
         AttachError::NoExport(_) => Failure::failed(what)
             .hint("Start one with `cairn serve export --dir DIR`, or name its directory with --dir."),
-        AttachError::NotAttached => {
-            Failure::new(Kind::NotFound, what).hint(format!("`ls {}` shows the sockets.", dir.join("vhost").display()))
+        AttachError::NotAttached => Failure::new(FailureKind::NotFound, what)
+            .hint(format!("`ls {}` shows the sockets.", dir.join("vhost").display())),
+        AttachError::InUse(_) => {
+            Failure::new(FailureKind::Refused, what).hint("Stop the VM, or unplug its disk, first.")
         }
-        AttachError::InUse(_) => Failure::new(Kind::Refused, what).hint("Stop the VM, or unplug its disk, first."),
-        AttachError::NotFound(_) => Failure::new(Kind::NotFound, what),
-        AttachError::Unavailable(_) => Failure::new(Kind::Unreachable, what).hint("`cairn status` shows what is down."),
-        AttachError::Held(_) | AttachError::Refused(_) => Failure::new(Kind::Refused, what),
+        AttachError::NotFound(_) => Failure::new(FailureKind::NotFound, what),
+        AttachError::Unavailable(_) => {
+            Failure::new(FailureKind::Unreachable, what).hint("`cairn status` shows what is down.")
+        }
+        AttachError::Held(_) | AttachError::Refused(_) => Failure::new(FailureKind::Refused, what),
     }
 }
 

@@ -30,7 +30,7 @@ Example:
 
 pub(crate) fn run(global: &Global, AuditCommand::Verify { file, head }: &AuditCommand) -> Result<(), Failure> {
     let failed =
-        |words| Failure::failed(words).hint("Check the path. Each metadata server has its own log: compare them.");
+        |message| Failure::failed(message).hint("Check the path. Each metadata server has its own log: compare them.");
     let AuditChain {
         lines,
         gaps,

@@ -103,14 +103,14 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
 
 /// Prints a note or warning to stderr if `volume` could not be filled completely should all volumes fill up. Prints
 /// nothing with `--json`.
-pub(crate) fn tell_coverage(global: &Global, volume: &Volume) {
+pub(crate) fn print_coverage(global: &Global, volume: &Volume) {
     let Some(coverage) = volume
         .coverage
         .filter(|it| !global.json && it.covered_bytes < volume.size_bytes)
     else {
         return;
     };
-    output::say(format_args!(
+    output::print_stderr(format_args!(
         "{}: if all volumes fill up, this one has room for {} ({} promised on {} of devices)",
         if coverage.overcommitted {
             "warning: beyond the overcommit"

@@ -43,12 +43,12 @@ pub(crate) struct Options {
 
 pub(super) fn attach(global: &Global, name: &str, driver: Driver, args: &Attach) -> Result<(), Failure> {
     let dir = locate(global, &args.attachment)?;
-    let request = block::Attach {
+    let request = block::AttachRequest {
         driver,
         read_only: args.device.read_only,
         family: args.device.family.clone(),
         force: args.device.force,
-        ..block::Attach::new(Disk::Name(name.to_string()))
+        ..block::AttachRequest::new(Disk::Name(name.to_string()))
     };
     let attached =
         block_on(block::attach(&dir, &request)).map_err(|error| failure(&format!("attach `{name}`"), &dir, error))?;

@@ -44,18 +44,18 @@ pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
             volume: args.volume.clone().unwrap_or_default(),
             newest: true,
         };
-        let answer = meta.list_events(request).await;
-        let answer = answer.map_err(|error| Failure::of_meta("list the events", &meta.endpoints(), &error))?;
-        let last = answer.last_id();
+        let response = meta.list_events(request).await;
+        let response = response.map_err(|error| Failure::of_meta("list the events", &meta.endpoints(), &error))?;
+        let last = response.last_id();
         if args.follow {
-            show_lines(global, &answer.events)?;
+            show_lines(global, &response.events)?;
             return follow(global, &meta, args, last).await;
         }
-        output::show(global.json, &Json(&answer), || {
-            if answer.events.is_empty() {
+        output::show(global.json, &Json(&response), || {
+            if response.events.is_empty() {
                 return "there are no events\n".to_string();
             }
-            answer.events.iter().map(line).collect()
+            response.events.iter().map(line).collect()
         })
     })
 }
@@ -72,29 +72,29 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
             volume: args.volume.clone().unwrap_or_default(),
             newest: false,
         };
-        let answer = match meta.list_events(request).await {
-            Ok(answer) => answer,
-            Err(error) if error.is_about_access() => {
+        let response = match meta.list_events(request).await {
+            Ok(response) => response,
+            Err(error) if error.is_access_error() => {
                 return Err(Failure::of_meta("list the events", &meta.endpoints(), &error));
             }
             Err(error) => {
                 if !is_cut_off {
-                    output::say(format_args!("cairn: no events for a while, trying on: {error}"));
+                    output::print_stderr(format_args!("cairn: no events for a while, trying on: {error}"));
                 }
                 is_cut_off = true;
                 continue;
             }
         };
         is_cut_off = false;
-        if answer.first_id() > last.saturating_add(1) {
-            let missed = answer.first_id() - last - 1;
-            output::say(format_args!("cairn: up to {missed} events were missed"));
+        if response.first_id() > last.saturating_add(1) {
+            let missed = response.first_id() - last - 1;
+            output::print_stderr(format_args!("cairn: up to {missed} events were missed"));
         }
-        last = match answer.events.last() {
-            Some(event) if answer.more => event.id,
-            _ => answer.last_id().max(last),
+        last = match response.events.last() {
+            Some(event) if response.more => event.id,
+            _ => response.last_id().max(last),
         };
-        show_lines(global, &answer.events)?;
+        show_lines(global, &response.events)?;
     }
 }
 

@@ -7,7 +7,7 @@ use cairn_ops::volumes::look_up;
 use clap::Args;
 use serde_json::json;
 
-use super::confirmed;
+use super::run_confirmed;
 use crate::args::Global;
 use crate::output;
 
@@ -43,13 +43,13 @@ pub(super) async fn run(
         guest_turn: before.guest_turn,
     };
     let doing = format!("evict the guest of volume `{name}`");
-    let question = format!("Take volume {name} from {who}, for good?");
-    let volume = confirmed(meta, &doing, (&question, *yes), async |meta| {
+    let prompt = format!("Take volume {name} from {who}, for good?");
+    let volume = run_confirmed(meta, &doing, (&prompt, *yes), async |meta| {
         meta.evict_volume(request.clone()).await
     })
     .await?;
     let is_evicted = volume.guest_turn != before.guest_turn;
-    let shown = output::With {
+    let shown = output::MergedJson {
         message: Json(&volume),
         more: json!({ "evicted": is_evicted }),
     };

@@ -4,7 +4,7 @@
 
 use cairn_api::load::latency_text;
 use cairn_api::{ClientError, Json, MetaClient, admin};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Subcommand;
 
 use super::{call, node, status};
@@ -49,18 +49,18 @@ pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failu
 
 fn slow(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     let volume = volume.and_then(admin::VolumeSelector::name);
-    let answer = call(global, "find out what is slow", async |meta| {
+    let response = call(global, "find out what is slow", async |meta| {
         meta.explain_slow(admin::ExplainSlowRequest { volume }).await
     })?;
-    output::show(global.json, &Json(&answer), || {
-        match (answer.volumes.len(), answer.examined) {
+    output::show(global.json, &Json(&response), || {
+        match (response.volumes.len(), response.examined) {
             (0, 0) => "No reads or writes were reported in the last seconds. If guests wait, see `cairn status`.\n"
                 .to_string(),
             (0, count) => format!(
                 "No cause found in {} with I/O. Name a volume to see where its time goes.\n",
                 output::count(count.into(), "volume")
             ),
-            _ => Vec::from_iter(answer.volumes.iter().map(describe_slow)).join("\n"),
+            _ => Vec::from_iter(response.volumes.iter().map(describe_slow)).join("\n"),
         }
     })
 }
@@ -114,18 +114,18 @@ fn describe_slow(volume: &admin::SlowVolume) -> String {
 
 fn heal(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     let volume = volume.and_then(admin::VolumeSelector::name);
-    let answer = call(global, "find out what healing waits for", async |meta| {
-        status::known(meta).await?;
+    let response = call(global, "find out what healing waits for", async |meta| {
+        status::wait_for_known_health(meta).await?;
         meta.explain_heal(admin::ExplainHealRequest { volume }).await
     })?;
-    output::show(global.json, &Json(&answer), || describe_heal(&answer))
+    output::show(global.json, &Json(&response), || describe_heal(&response))
 }
 
-fn describe_heal(answer: &admin::ExplainHealResponse) -> String {
+fn describe_heal(response: &admin::ExplainHealResponse) -> String {
     // Merge replicas that differ only in their group number: a large volume often has the same explanation for many
     // groups.
     let mut alike: Vec<(admin::ReplicaExplanation, Vec<String>)> = Vec::new();
-    for replica in &answer.replicas {
+    for replica in &response.replicas {
         let common = admin::ReplicaExplanation {
             group: 0,
             ..replica.clone()
@@ -149,15 +149,15 @@ fn describe_heal(answer: &admin::ExplainHealResponse) -> String {
         );
         text.extend(it.advice.map(|advice| format!("  {advice}.\n")));
     }
-    if answer.more {
+    if response.more {
         text += "There are more: name a volume, or ask again when these are done.\n";
-    } else if answer.some_unknown {
+    } else if response.some_unknown {
         text += "A new leader has not heard everybody yet: ask again in 5 s.\n";
     } else if text.is_empty() {
         text += "No replica waits for a repair, a drain or its profile.\n";
     }
     let mut pools = Table::pairs();
-    super::balance::add_rows(&mut pools, &answer.pools, true);
+    super::balance::add_rows(&mut pools, &response.pools, true);
     format!("{text}\n{}", pools.render())
 }
 
@@ -173,30 +173,32 @@ fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
             Err(_) => request.exports.push(name.clone()),
         }
     }
-    let answer = call(global, DOING, async |meta| {
-        status::known(meta).await?;
+    let response = call(global, DOING, async |meta| {
+        status::wait_for_known_health(meta).await?;
         meta.explain_stop(request).await
     });
-    let answer = answer?;
-    output::show(global.json, &Json(&answer), || describe(&answer, more))?;
-    let what = match (answer.stopped.map_or(0, |it| it.count), answer.metadata_stops) {
-        (0, false) if answer.guest_count == 0 => return Ok(()),
+    let response = response?;
+    output::show(global.json, &Json(&response), || describe(&response, more))?;
+    let what = match (response.stopped.map_or(0, |it| it.count), response.metadata_stops) {
+        (0, false) if response.guest_count == 0 => return Ok(()),
         (0, false) => {
             let what = format!(
                 "the guests of {} would stop",
-                output::count(answer.guest_count, "volume")
+                output::count(response.guest_count, "volume")
             );
-            return Err(Failure::new(Kind::Refused, what).hint("Migrate them to other hosts, or shut them down."));
+            return Err(
+                Failure::new(FailureKind::Refused, what).hint("Migrate them to other hosts, or shut them down.")
+            );
         }
         (0, true) => "the metadata servers".to_string(),
         (count, _) => output::count(count, "volume"),
     };
-    Err(Failure::new(Kind::Refused, format!("{what} would stop"))
+    Err(Failure::new(FailureKind::Refused, format!("{what} would stop"))
         .hint("Stop fewer nodes, or wait until `cairn status` shows no problem and no maintenance."))
 }
 
 /// Builds an `ExplainStopRequest` that asks what would become unavailable if the nodes `node_ids` stopped.
-pub(super) fn of_nodes(node_ids: Vec<u64>) -> admin::ExplainStopRequest {
+pub(super) fn stop_request(node_ids: Vec<u64>) -> admin::ExplainStopRequest {
     admin::ExplainStopRequest {
         node_ids,
         ..Default::default()
@@ -208,7 +210,7 @@ pub(super) fn of_nodes(node_ids: Vec<u64>) -> admin::ExplainStopRequest {
 pub(super) fn preview(global: &Global, request: admin::ExplainStopRequest) -> Result<(), Failure> {
     match global.json {
         true => Ok(()),
-        false => call(global, DOING, async |meta| tell(meta, request).await),
+        false => call(global, DOING, async |meta| print_stop_impact(meta, request).await),
     }
 }
 
@@ -217,7 +219,7 @@ pub(super) fn preview(global: &Global, request: admin::ExplainStopRequest) -> Re
 pub(super) async fn preview_principal(meta: &MetaClient, name: &str) -> Result<(), ClientError> {
     let nodes = match meta.all_nodes().await {
         // Skip the preview: the actual command will be denied too, with an error that names the required role.
-        Err(error) if error.is_about_access() => return Ok(()),
+        Err(error) if error.is_access_error() => return Ok(()),
         nodes => nodes?.nodes,
     };
     let ids: Vec<u64> = nodes
@@ -228,25 +230,25 @@ pub(super) async fn preview_principal(meta: &MetaClient, name: &str) -> Result<(
     if ids.is_empty() {
         Ok(())
     } else {
-        tell(meta, of_nodes(ids)).await
+        print_stop_impact(meta, stop_request(ids)).await
     }
 }
 
-async fn tell(meta: &MetaClient, request: admin::ExplainStopRequest) -> Result<(), ClientError> {
-    let answer = meta.explain_stop(request).await?;
-    output::say(format_args!("If it stopped now:\n{}", describe(&answer, false)));
+async fn print_stop_impact(meta: &MetaClient, request: admin::ExplainStopRequest) -> Result<(), ClientError> {
+    let response = meta.explain_stop(request).await?;
+    output::print_stderr(format_args!("If it stopped now:\n{}", describe(&response, false)));
     Ok(())
 }
 
-fn describe(answer: &admin::ExplainStopResponse, more: bool) -> String {
+fn describe(response: &admin::ExplainStopResponse, more: bool) -> String {
     let mut table = Table::pairs();
-    table.row(["volumes that would stop", &volumes(&answer.stopped)]);
-    table.row(["volumes with one replica left", &volumes(&answer.one_replica_left)]);
-    let guests = answer
+    table.row(["volumes that would stop", &volumes(&response.stopped)]);
+    table.row(["volumes with one replica left", &volumes(&response.one_replica_left)]);
+    let guests = response
         .guests
         .iter()
         .map(|it| format!("{}: {}", it.volume, it.guest.as_deref().unwrap_or("its guests")));
-    let rest = answer.guest_count.saturating_sub(answer.guests.len() as u64);
+    let rest = response.guest_count.saturating_sub(response.guests.len() as u64);
     for (index, guest) in guests
         .chain((rest > 0).then(|| format!("those of {}", output::count(rest, "other volume"))))
         .enumerate()
@@ -260,21 +262,21 @@ fn describe(answer: &admin::ExplainStopResponse, more: bool) -> String {
             &guest,
         ]);
     }
-    if !answer.member_ids.is_empty() {
-        let ids = Vec::from_iter(answer.member_ids.iter().map(u64::to_string));
-        let rest = if answer.metadata_stops { "NO" } else { "a" };
+    if !response.member_ids.is_empty() {
+        let ids = Vec::from_iter(response.member_ids.iter().map(u64::to_string));
+        let rest = if response.metadata_stops { "NO" } else { "a" };
         table.row([
             "metadata servers there",
             &format!("{} (the others are {rest} majority)", list(&ids)),
         ]);
     }
-    if !answer.in_maintenance.is_empty() {
-        table.row(["in maintenance, so counted too", &list(&answer.in_maintenance)]);
+    if !response.in_maintenance.is_empty() {
+        table.row(["in maintenance, so counted too", &list(&response.in_maintenance)]);
     }
     if more {
-        table.row(["nodes that may stop too", &list(&answer.more)]);
+        table.row(["nodes that may stop too", &list(&response.more)]);
     }
-    if answer.some_unknown {
+    if response.some_unknown {
         table.row(["unknown", "devices that the new leader has not heard count as stopped"]);
     }
     table.render()

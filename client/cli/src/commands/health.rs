@@ -177,7 +177,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn repairs_are_told_with_how_far_they_are() {
+    fn repairs_are_listed_with_progress() {
         insta::assert_snapshot!(table(&[health()], false, 10), @"
         VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
         demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cairn_client::keys::Kek;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Subcommand;
 use serde_json::json;
 
@@ -39,7 +39,7 @@ pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> 
 /// old key would make its volumes unreadable.
 pub(crate) fn create(path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Failure::new(Kind::Exists, format!("{} exists already", path.display()))
+        io::ErrorKind::AlreadyExists => Failure::new(FailureKind::Exists, format!("{} exists already", path.display()))
             .hint("Volumes may need that key. Choose another name."),
         _ => Failure::failed(format!("can't write {}: {error}", path.display())),
     };

@@ -101,7 +101,7 @@ pub(super) async fn run(global: &Global, meta: &MetaClient, args: &LimitVolume) 
     let volume = VolumeSelector::name(&args.name);
     let limits = args.limits.changes();
     let clear = args.none;
-    let (verb, answer) = match limits.is_some() || clear {
+    let (verb, response) = match limits.is_some() || clear {
         true => (
             "limit",
             meta.set_volume_limits(SetVolumeLimitsRequest { volume, limits, clear })
@@ -113,7 +113,7 @@ pub(super) async fn run(global: &Global, meta: &MetaClient, args: &LimitVolume) 
         ),
     };
     let doing = format!("{verb} volume `{}`", args.name);
-    let volume = answer.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
+    let volume = response.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
     output::show(global.json, &Json(&volume), || {
         format!("limits of volume {}: {}\n", volume.name, of_volume(&volume))
     })

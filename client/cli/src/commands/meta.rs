@@ -9,7 +9,7 @@ use cairn_api::admin::{ClusterStatus, Member, State};
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Config;
 use cairn_meta::Bootstrap;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role};
 use clap::{Args, Subcommand};
@@ -90,7 +90,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn of(args: &FirstServer, config: &Config) -> Result<Server, Failure> {
+    pub(super) fn from_args(args: &FirstServer, config: &Config) -> Result<Server, Failure> {
         let section = config.meta.clone().unwrap_or_default();
         let dir = required(
             args.dir.clone().or(section.dir),
@@ -122,7 +122,7 @@ impl Server {
     pub(super) fn store(&self, bootstrap: Bootstrap, credential: &Credential, path: &Path) -> Result<(), Failure> {
         if path.symlink_metadata().is_ok() {
             let what = format!("{} exists already, and may hold the key of a cluster", path.display());
-            return Err(Failure::new(Kind::Exists, what)
+            return Err(Failure::new(FailureKind::Exists, what)
                 .hint("To add a server to that cluster, run `cairn serve meta --join`. Else name another file."));
         }
         if path.starts_with(&self.dir) {
@@ -143,7 +143,7 @@ impl Server {
 
 fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let server = Server::of(&args.server, &config)?;
+    let server = Server::from_args(&args.server, &config)?;
     let Server { id, dir, address } = &server;
     let path = credential_path(global, &config);
     let path = required(
@@ -213,21 +213,24 @@ pub(super) fn table(status: &ClusterStatus) -> String {
 fn remove(global: &Global, status: &ClusterStatus, args: &RemoveMeta) -> Result<(), Failure> {
     let member = find(status, args.id)?;
     let doing = format!("remove metadata server {} at {}", member.id, member.address);
-    let removed = super::call_confirmed(global, &doing, (&question(status, member), args.yes), async |meta| {
-        meta.remove_member(admin::RemoveMemberRequest { id: member.id }).await
-    })?;
-    output::show(global.json, &Json(&removed), || words(&removed))
+    let removed = super::call_confirmed(
+        global,
+        &doing,
+        (&removal_prompt(status, member), args.yes),
+        async |meta| meta.remove_member(admin::RemoveMemberRequest { id: member.id }).await,
+    )?;
+    output::show(global.json, &Json(&removed), || removal_message(&removed))
 }
 
 fn find(status: &ClusterStatus, id: u64) -> Result<&Member, Failure> {
     let member = status.members.iter().find(|member| member.id == id);
     member.ok_or_else(|| {
-        Failure::new(Kind::NotFound, format!("there is no metadata server {id}"))
+        Failure::new(FailureKind::NotFound, format!("there is no metadata server {id}"))
             .hint("`cairn meta list` shows those that exist.")
     })
 }
 
-fn question(status: &ClusterStatus, member: &Member) -> String {
+fn removal_prompt(status: &ClusterStatus, member: &Member) -> String {
     let left = status.members.len() as u64 - 1;
     let state = match member.state() {
         State::Down => ", which is down",
@@ -237,16 +240,16 @@ fn question(status: &ClusterStatus, member: &Member) -> String {
     let Member { id, address, .. } = member;
     format!(
         "Remove metadata server {id} at {address}{state}, for good? {} may be down of the {left} that are left",
-        may_fail(left)
+        tolerated_failures(left)
     )
 }
 
 /// Returns how many of `servers` metadata servers can be down while the rest still form a majority.
-fn may_fail(servers: u64) -> u64 {
+fn tolerated_failures(servers: u64) -> u64 {
     servers.saturating_sub(1) / 2
 }
 
-fn words(removed: &admin::RemoveMemberResponse) -> String {
+fn removal_message(removed: &admin::RemoveMemberResponse) -> String {
     let left = removed.members.len() as u64;
     let addresses: Vec<&str> = removed.members.iter().map(|member| member.address.as_str()).collect();
     format!(
@@ -254,7 +257,7 @@ fn words(removed: &admin::RemoveMemberResponse) -> String {
          credential files should list: {}\n",
         removed.id,
         count(left, "metadata server"),
-        may_fail(left),
+        tolerated_failures(left),
         addresses.join(",")
     )
 }
@@ -265,18 +268,18 @@ mod tests {
     use crate::commands::status::tests::status;
 
     #[test]
-    fn who_removes_a_server_is_told_what_is_left() {
+    fn removing_a_server_reports_what_is_left() {
         let mut status = status();
-        let asked = |id| question(&status, find(&status, id).unwrap());
+        let prompt_for = |id| removal_prompt(&status, find(&status, id).unwrap());
         assert_eq!(
-            asked(2),
+            prompt_for(2),
             "Remove metadata server 2 at 127.0.0.1:7402, which leads, for good? 0 may be down of the 2 that are left"
         );
-        assert!(asked(3).contains("which is down"), "{}", asked(3));
-        assert_eq!(find(&status, 9).unwrap_err().kind, Kind::NotFound);
+        assert!(prompt_for(3).contains("which is down"), "{}", prompt_for(3));
+        assert_eq!(find(&status, 9).unwrap_err().kind, FailureKind::NotFound);
         let id = status.members.remove(1).id;
         let members = status.members;
-        insta::assert_snapshot!(words(&admin::RemoveMemberResponse { id, members }), @"
+        insta::assert_snapshot!(removal_message(&admin::RemoveMemberResponse { id, members }), @"
         metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down
         credential files should list: 127.0.0.1:7401,127.0.0.1:7403
         ");

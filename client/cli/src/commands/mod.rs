@@ -56,45 +56,45 @@ pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
         .block_on(command)
 }
 
-/// Runs `ask` against the metadata servers and blocks until it finishes. `doing` names the action for the error message
+/// Runs `request` against the metadata servers and blocks until it finishes. `doing` names the action for the error message
 /// "can't …".
 fn call<T>(
     global: &Global,
     doing: &str,
-    ask: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
+    request: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
 ) -> Result<T, Failure> {
     let meta = meta_client(global)?;
-    block_on(ask(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
+    block_on(request(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
 }
 
-/// Runs the destructive request `ask` after user confirmation. Unless `yes` is set, first checks with a dry run that
-/// the metadata servers would accept the request, and then prompts the user with `question`.
-async fn confirmed<T>(
+/// Runs the destructive request `request` after user confirmation. Unless `yes` is set, first checks with a dry run that
+/// the metadata servers would accept the request, and then prompts the user with `prompt`.
+async fn run_confirmed<T>(
     meta: &MetaClient,
     doing: &str,
-    (question, yes): (&str, bool),
-    ask: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+    (prompt, yes): (&str, bool),
+    request: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
 ) -> Result<T, Failure> {
     let failed = |error| Failure::of_meta(doing, &meta.endpoints(), &error);
     if !yes {
-        cairn_ops::volumes::patiently(async || meta.check(&ask).await)
+        cairn_ops::volumes::retry_while_in_use(async || meta.dry_run(&request).await)
             .await
             .map_err(failed)?;
-        crate::output::confirm(question, false)?;
+        crate::output::confirm(prompt, false)?;
     }
-    cairn_ops::volumes::patiently(async || ask(meta).await)
+    cairn_ops::volumes::retry_while_in_use(async || request(meta).await)
         .await
         .map_err(failed)
 }
 
-/// Blocking version of `confirmed`: prompts the user for confirmation, then runs the destructive request `ask`.
+/// Blocking version of `run_confirmed`: prompts the user for confirmation, then runs the destructive request `request`.
 fn call_confirmed<T>(
     global: &Global,
     doing: &str,
-    question: (&str, bool),
-    ask: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+    prompt: (&str, bool),
+    request: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
 ) -> Result<T, Failure> {
-    block_on(confirmed(&meta_client(global)?, doing, question, ask))
+    block_on(run_confirmed(&meta_client(global)?, doing, prompt, request))
 }
 
 /// Formats an age of `ms` milliseconds in a single coarse unit, such as `5 s`, `3 min`, `2 h` or `4 d`.
@@ -138,9 +138,9 @@ fn or_dash(text: &Option<String>) -> &str {
     text.as_deref().unwrap_or("-")
 }
 
-/// Formats `part` as a percentage of `whole`, such as `31 %`. Returns `0 %` if `whole` is 0.
-fn percent(part: u64, whole: u64) -> String {
-    let percent = (u128::from(part) * 100).checked_div(u128::from(whole)).unwrap_or(0);
+/// Formats `part` as a percentage of `total`, such as `31 %`. Returns `0 %` if `total` is 0.
+fn percent(part: u64, total: u64) -> String {
+    let percent = (u128::from(part) * 100).checked_div(u128::from(total)).unwrap_or(0);
     format!("{percent} %")
 }
 

@@ -3,7 +3,7 @@
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::{ByteSize, utc};
 use clap::{Args, Subcommand};
 
@@ -151,7 +151,7 @@ pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Fail
     let by_name = nodes.iter().find(|node| node.name == wanted);
     let by_id = || nodes.iter().find(|node| wanted.parse() == Ok(node.id));
     by_name.or_else(by_id).ok_or_else(|| {
-        Failure::new(Kind::NotFound, format!("there is no node `{wanted}`"))
+        Failure::new(FailureKind::NotFound, format!("there is no node `{wanted}`"))
             .hint("`cairn node list` shows those that exist.")
     })
 }
@@ -181,11 +181,11 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
     let request = ScrubDevicesRequest {
         devices: to_scrub(node, wanted)?,
     };
-    let asked = call(global, "start the scrub", async |meta| {
+    let result = call(global, "start the scrub", async |meta| {
         meta.scrub_devices(request).await
     })?;
-    output::show(global.json, &Json(&asked), || {
-        let devices = count(asked.devices.len() as u64, "device");
+    output::show(global.json, &Json(&result), || {
+        let devices = count(result.devices.len() as u64, "device");
         let name = &node.name;
         format!("{devices} of node {name} will be scrubbed: `cairn node show {name}` tells how far that is\n")
     })
@@ -197,21 +197,20 @@ fn to_scrub(node: &Node, wanted: &[String]) -> Result<Vec<String>, Failure> {
     let name = &node.name;
     let uuids = || in_use(node).map(|device| device.uuid.clone());
     for wanted in wanted {
-        let words = match uuids().filter(|uuid| uuid.starts_with(wanted)).count() {
+        let message = match uuids().filter(|uuid| uuid.starts_with(wanted)).count() {
             0 => "no device",
             1 => continue,
             _ => "more than one device",
         };
-        let what = format!("node `{name}` has {words} in use whose UUID begins with `{wanted}`");
-        return Err(
-            Failure::new(Kind::NotFound, what).hint(format!("`cairn node show {name} --json` tells them in full."))
-        );
+        let what = format!("node `{name}` has {message} in use whose UUID begins with `{wanted}`");
+        return Err(Failure::new(FailureKind::NotFound, what)
+            .hint(format!("`cairn node show {name} --json` tells them in full.")));
     }
     let uuids =
         Vec::from_iter(uuids().filter(|uuid| wanted.is_empty() || wanted.iter().any(|it| uuid.starts_with(it))));
     match uuids.is_empty() {
         true => Err(Failure::new(
-            Kind::NotFound,
+            FailureKind::NotFound,
             format!("node `{name}` has no device in use"),
         )),
         false => Ok(uuids),
@@ -222,18 +221,18 @@ fn drain(global: &Global, node: &Node, drain: bool, yes: bool) -> Result<(), Fai
     let name = &node.name;
     let node_id = node.id;
     if drain && !node.draining {
-        explain::preview(global, explain::of_nodes(vec![node_id]))?;
+        explain::preview(global, explain::stop_request(vec![node_id]))?;
     }
     let doing = format!("{} node `{name}`", if drain { "drain" } else { "undrain" });
     let replicas = count(node.devices.iter().map(|device| device.groups).sum(), "replica");
-    let question = format!("Move the {replicas} of node {name} elsewhere, and put nothing new on it?");
-    let asked = call_confirmed(global, &doing, (&question, yes || node.draining), async |meta| {
+    let prompt = format!("Move the {replicas} of node {name} elsewhere, and put nothing new on it?");
+    let result = call_confirmed(global, &doing, (&prompt, yes || node.draining), async |meta| {
         meta.drain_node(DrainNodeRequest { node_id, drain }).await
     })?;
-    output::show(global.json, &Json(&asked), || match drain {
+    output::show(global.json, &Json(&result), || match drain {
         true => format!(
             "node {name} is being drained ({}): `cairn status` tells how far that is\n",
-            count(asked.replicas, "replica")
+            count(result.replicas, "replica")
         ),
         false => format!("node {name} may hold replicas again\n"),
     })
@@ -246,8 +245,8 @@ fn maintain(global: &Global, node: &Node, args: &MaintainNode) -> Result<(), Fai
         node.name
     );
     if !args.end {
-        call(global, &doing, status::known)?;
-        explain::preview(global, explain::of_nodes(vec![node.id]))?;
+        call(global, &doing, status::wait_for_known_health)?;
+        explain::preview(global, explain::stop_request(vec![node.id]))?;
     }
     let request = SetMaintenanceRequest {
         node_id: node.id,
@@ -270,10 +269,10 @@ pub(super) fn maintenance_line(
 }
 
 fn remove(global: &Global, Node { id, name, .. }: &Node, yes: bool) -> Result<(), Failure> {
-    explain::preview(global, explain::of_nodes(vec![*id]))?;
+    explain::preview(global, explain::stop_request(vec![*id]))?;
     let doing = format!("remove node `{name}`");
-    let question = format!("Remove node {name} and its devices for good?");
-    let removed = call_confirmed(global, &doing, (&question, yes), async |meta| {
+    let prompt = format!("Remove node {name} and its devices for good?");
+    let removed = call_confirmed(global, &doing, (&prompt, yes), async |meta| {
         meta.remove_node(RemoveNodeRequest { node_id: *id }).await
     })?;
     output::show(global.json, &Json(&removed), || {
@@ -434,7 +433,7 @@ mod tests {
         let nodes = [node(1, "node-1", State::Up), node(2, "1", State::Up)];
         assert_eq!(find(&nodes, "1").unwrap().id, 2, "a name goes before a number");
         assert_eq!(find(&nodes, "2").unwrap().id, 2);
-        assert_eq!(find(&nodes, "node-9").unwrap_err().kind, Kind::NotFound);
+        assert_eq!(find(&nodes, "node-9").unwrap_err().kind, FailureKind::NotFound);
         insta::assert_snapshot!(describe(&nodes[0]), @"
         name      node-1
         id        1
@@ -454,7 +453,7 @@ mod tests {
         assert_eq!(to_scrub(&node, &["0101".into()]).unwrap().len(), 1);
         let failure = to_scrub(&node, &["02".into()]).unwrap_err();
         assert!(
-            failure.kind == Kind::NotFound && failure.what.contains("begins with `02`"),
+            failure.kind == FailureKind::NotFound && failure.message.contains("begins with `02`"),
             "{failure}"
         );
     }

@@ -76,8 +76,8 @@ pub(crate) fn run(global: &Global, command: &HealthCommand) -> Result<(), Failur
             let (code, subject) = problem.clone();
             let name = name(&code, &subject);
             let request = UnmuteProblemRequest { code, subject };
-            let answer = call(global, "end the mute", async |meta| meta.unmute_problem(request).await)?;
-            output::show(global.json, &Json(&answer), || format!("{name} is no longer muted\n"))
+            let response = call(global, "end the mute", async |meta| meta.unmute_problem(request).await)?;
+            output::show(global.json, &Json(&response), || format!("{name} is no longer muted\n"))
         }
     }
 }

@@ -13,11 +13,11 @@ use crate::output;
 use crate::serve::StopSignals;
 
 /// `Observer` that shows the progress of long-running operations on stderr, and cancels them on SIGINT or SIGTERM.
-pub(crate) struct Terminal;
+pub(crate) struct TerminalProgress;
 
-impl Observer for Terminal {
-    fn say(&self, message: &str) {
-        output::say(message);
+impl Observer for TerminalProgress {
+    fn notify(&self, message: &str) {
+        output::print_stderr(message);
     }
 
     fn progress(&self, what: &str, total_bytes: Option<u64>) -> Meter {
@@ -46,11 +46,11 @@ struct Bar {
 }
 
 impl Progress for Bar {
-    fn reach(&mut self, bytes: u64) {
+    fn set_position(&mut self, bytes: u64) {
         self.bar.set_position(bytes);
         if self.bar.is_hidden() && self.logged.elapsed() >= PROGRESS_INTERVAL_LOG {
             self.logged = Instant::now();
-            output::say(line(&self.bar));
+            output::print_stderr(line(&self.bar));
         }
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_told_what_is_done() {
+    fn progress_is_reported_to_a_log() {
         let bar = ProgressBar::hidden()
             .with_prefix("reading the data")
             .with_position(1 << 30);

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
 use cairn_api::MetaClient;
-use cairn_export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, ListenAddress};
 use cairn_ops::image::Format;
 use cairn_ops::transfer::export::{Conversion, Export};
 use cairn_ops::{Failure, Ops};
@@ -58,17 +58,17 @@ struct PrivateServer {
 }
 
 impl PrivateServer {
-    async fn open(ops: &Ops, volume: &str, words: String) -> Result<PrivateServer, Failure> {
+    async fn open(ops: &Ops, volume: &str, description: String) -> Result<PrivateServer, Failure> {
         let mode = std::fs::Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix("cairn-").permissions(mode).tempdir();
         let dir = dir.map_err(|error| Failure::unwritable(&std::env::temp_dir(), &error))?;
         let socket = dir.path().join(".nbd");
         let name = format!("nbd:unix:{}:exportname={volume}", socket.display());
         let config = ExportConfig {
-            listen: vec![Listen::Unix(socket)],
+            listen: vec![ListenAddress::Unix(socket)],
             read_only: true,
             keys: ops.keys.clone(),
-            words,
+            description,
             ..ExportConfig::default()
         };
         let server = ExportServer::start(MetaClient::of(&ops.credential), config).await;

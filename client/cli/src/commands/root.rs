@@ -6,13 +6,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use cairn_api::{Json, admin};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::keys::{ClusterKey, Roots};
-use cairn_trust::{Authority, Credential, Peer, Role, draw_key, random};
+use cairn_trust::{Authority, Credential, Peer, Role, generate_key, random};
 use clap::Args;
 use serde_json::json;
 
-use super::access::{Asker, has};
+use super::access::{AccessSession, has};
 use crate::limits::ROOT_POLL_INTERVAL;
 use crate::output;
 
@@ -53,7 +53,7 @@ pub(super) fn progress(rotation: &admin::RootRotation) -> String {
     )
 }
 
-impl Asker {
+impl AccessSession {
     pub(super) async fn rotate_root(&self, args: &RotateRoot) -> Result<(), Failure> {
         match &args.out {
             Some(dir) => self.begin_root(dir).await,
@@ -64,24 +64,24 @@ impl Asker {
     /// Starts a root key rotation. Writes the metadata servers' new credential files to `dir` before announcing the new
     /// root, so that the cluster never waits for a key that was not saved.
     async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
-        let failed = || self.failed("replace the root".to_string());
+        let failed = || self.map_error("replace the root".to_string());
         let all = self.meta.all_principals().await.map_err(failed())?;
         let owners = Vec::from_iter(all.principals.iter().filter(|it| has(it, Role::Meta)));
         if all.root_rotation.is_some_and(|rotation| rotation.step == 2) {
-            return Err(Failure::new(Kind::Refused, "a new root signs already")
+            return Err(Failure::new(FailureKind::Refused, "a new root signs already")
                 .hint("Run `cairn access rotate-root --finish` first."));
         }
         self.meta.follow_root(&[]).await.map_err(failed())?;
         let own = self
-            .own
+            .credential
             .refreshed(&self.meta.identity().roots(), None)
-            .unwrap_or_else(|| self.own.clone());
+            .unwrap_or_else(|| self.credential.clone());
         let old = own.old_cluster_key.clone().or(own.cluster_key.clone()).ok_or_else(|| {
-            Failure::new(Kind::Denied, format!("`{}` lacks the cluster key", own.name))
+            Failure::new(FailureKind::Denied, format!("`{}` lacks the cluster key", own.name))
                 .hint("Run this on a metadata host.")
         })?;
         if owners.is_empty() {
-            return Err(Failure::new(Kind::Refused, "no credential has role meta")
+            return Err(Failure::new(FailureKind::Refused, "no credential has role meta")
                 .hint("Run `cairn access create NAME --role meta` first."));
         }
         DirBuilder::new()
@@ -99,7 +99,7 @@ impl Asker {
         };
         let mut files = Vec::new();
         for owner in owners {
-            (file.name, file.key) = (owner.name.clone(), draw_key());
+            (file.name, file.key) = (owner.name.clone(), generate_key());
             let request = admin::RotatePrincipalRequest {
                 name: owner.name.clone(),
                 public_key: file.key.public().0.to_vec(),
@@ -133,7 +133,7 @@ impl Asker {
 
     async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
         let mut said = String::new();
-        let failed = || self.failed("finish replacing the root".to_string());
+        let failed = || self.map_error("finish replacing the root".to_string());
         if self
             .meta
             .all_principals()
@@ -144,7 +144,7 @@ impl Asker {
         {
             self.refresh_file().await?;
             return Err(
-                Failure::new(Kind::Refused, "no replacement of the root is under way").hint(
+                Failure::new(FailureKind::Refused, "no replacement of the root is under way").hint(
                     "`cairn events` shows whether one has ended. Begin one with `cairn access rotate-root --out DIR`.",
                 ),
             );
@@ -166,7 +166,7 @@ impl Asker {
             }
             if said != progress(&rotation) {
                 said = progress(&rotation);
-                output::say(&said);
+                output::print_stderr(&said);
             }
             tokio::time::sleep(ROOT_POLL_INTERVAL).await;
         }
@@ -191,7 +191,7 @@ impl Asker {
     /// metadata servers. Returns whether the file changed.
     async fn refresh_file(&self) -> Result<bool, Failure> {
         let identity = self.meta.identity();
-        let failed = || self.failed("refresh the credential".to_string());
+        let failed = || self.map_error("refresh the credential".to_string());
         self.meta.follow_root(&[]).await.map_err(failed())?;
         let file = Credential::load(&self.path)?;
         let key = identity.key();
@@ -200,9 +200,8 @@ impl Asker {
             .is_some_and(|own| own.root().public() != key.roots().newest())
         {
             let what = format!("{} has the old cluster key", self.path.display());
-            return Err(
-                Failure::new(Kind::Refused, what).hint("Copy the file of `cairn access rotate-root --out` there.")
-            );
+            return Err(Failure::new(FailureKind::Refused, what)
+                .hint("Copy the file of `cairn access rotate-root --out` there."));
         }
         let next = file.refreshed(key.roots(), Some(key.certificate()));
         if let Some(next) = &next {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_api::admin::*;
 use cairn_api::{ClientError, Json, MetaClient};
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Subcommand;
 
 use super::{call, label, or_dash};
@@ -101,7 +101,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 let on = volume
                     .as_ref()
                     .map_or("a label".into(), |volume| format!("volume `{volume}`"));
-                Failure::new(Kind::NotFound, format!("there is no schedule `{name}` on {on}"))
+                Failure::new(FailureKind::NotFound, format!("there is no schedule `{name}` on {on}"))
                     .hint("See `cairn schedule list`. The schedule of a volume needs --volume NAME.")
             })?;
             change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
@@ -132,7 +132,7 @@ fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> 
         .and_then(|it| it.store)
         .map_or(Ok(()), |store| {
             Err(Failure::new(
-                Kind::Refused,
+                FailureKind::Refused,
                 format!("schedule `{name}` makes backups in store {store}"),
             )
             .hint(format!(

@@ -3,14 +3,14 @@
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::snapshots::{self, SnapshotName, all, exactly, explained, find};
+use cairn_ops::snapshots::{self, SnapshotName, all, by_id, find, with_wait_notice};
 use cairn_ops::volumes::failed;
 use cairn_ops::{Failure, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{block_on, confirmed, label, size_if_known, utc};
+use super::{block_on, label, run_confirmed, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
@@ -162,11 +162,11 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
             SnapshotCommand::Rollback(args) => roll_back(global, ops, args).await,
             SnapshotCommand::Lock { snapshot, until } => {
                 let request = admin::LockSnapshotRequest {
-                    snapshot: Some(snapshots::named(snapshot)),
+                    snapshot: Some(snapshots::by_name(snapshot)),
                     length_ms: until.as_ms(),
                 };
-                let answer = meta.lock_snapshot(request).await;
-                let locked = answer.map_err(|error| failed(meta, format!("lock {snapshot}"), &error))?;
+                let response = meta.lock_snapshot(request).await;
+                let locked = response.map_err(|error| failed(meta, format!("lock {snapshot}"), &error))?;
                 let mut text = format!("{snapshot} is locked until {}\n", utc(locked.locked_until_unix_ms()));
                 if locked.unconfirmed {
                     text += "Its devices have not confirmed it yet: see `cairn snapshot list`.\n";
@@ -175,11 +175,11 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
             }
             SnapshotCommand::Set { snapshot, public } => {
                 let request = admin::PublishSnapshotRequest {
-                    snapshot: Some(snapshots::named(snapshot)),
+                    snapshot: Some(snapshots::by_name(snapshot)),
                     public: *public == Some(true),
                 };
-                let answer = meta.publish_snapshot(request).await;
-                let set = answer.map_err(|error| failed(meta, format!("change {snapshot}"), &error))?;
+                let response = meta.publish_snapshot(request).await;
+                let set = response.map_err(|error| failed(meta, format!("change {snapshot}"), &error))?;
                 let text = format!("{snapshot} is {} now\n", if set.public { "public" } else { "private" });
                 show(global, &[set], text)
             }
@@ -217,7 +217,7 @@ async fn create(global: &Global, ops: &Ops, args: &CreateSnapshots) -> Result<()
     let time = taken.first().map(|first| utc(first.taken_unix_ms)).unwrap_or_default();
     for snapshot in &taken {
         if let Some(why) = &snapshot.freeze_failure {
-            output::say(format!(
+            output::print_stderr(format!(
                 "warning: {} is not frozen, but as a power cut would leave it: {why}",
                 name(snapshot)
             ));
@@ -277,7 +277,7 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
         let snapshot = find(meta, name).await?;
         let volume = look_up_settled(ops, "roll back", &name.volume, Obstacle::Both.unless(args.force)).await?;
         targets.push(admin::RollBackTarget {
-            snapshot: Some(exactly(&snapshot)),
+            snapshot: Some(by_id(&snapshot)),
             generation: volume.generation,
             head: volume.layer,
         });
@@ -286,8 +286,8 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
     let to = names(&snapshots);
     let fate = if args.no_undo { "is lost" } else { "is kept for a day" };
     let doing = format!("roll back to {to}");
-    let question = format!("Roll back to {to}? The present state {fate}.");
-    let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| {
+    let prompt = format!("Roll back to {to}? The present state {fate}.");
+    let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
         let id = snapshots::request_id();
         let request = admin::RollBackRequest {
             targets: targets.clone(),
@@ -295,10 +295,10 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
             force: args.force,
             discard_undone: args.no_undo,
         };
-        explained(ops, meta.roll_back_and_wait(request, args.timeout.0)).await
+        with_wait_notice(ops, meta.roll_back_and_wait(request, args.timeout.0)).await
     });
-    let answer = answer.await?;
-    output::show(global.json, &Json(&answer), || match &answer.undone[..] {
+    let response = response.await?;
+    output::show(global.json, &Json(&response), || match &response.undone[..] {
         [] => format!("rolled back to {to}\n"),
         undone => format!(
             "rolled back to {to}\nTo undo that within a day: cairn snapshot rollback {}\n",
@@ -320,14 +320,14 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
         return show(global, &[], table(&[]));
     }
     let request = admin::DeleteSnapshotsRequest {
-        snapshots: snapshots.iter().map(exactly).collect(),
+        snapshots: snapshots.iter().map(by_id).collect(),
         keep_bookmark: args.keep_bookmark,
         when_unused: args.when_unused,
         force: args.force,
     };
     let doing = format!("delete {}", names(&snapshots));
-    let question = format!("Delete {} for good?", names(&snapshots));
-    confirmed(meta, &doing, (&question, args.yes), async |meta| {
+    let prompt = format!("Delete {} for good?", names(&snapshots));
+    run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
         meta.delete_snapshots(request.clone()).await
     })
     .await?;

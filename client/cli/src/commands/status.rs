@@ -4,13 +4,13 @@ use std::time::Instant;
 
 use cairn_api::admin::*;
 use cairn_api::{ClientError, Json, MetaClient};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
 use super::{ago, call, health, meta, node, percent, since};
 use crate::args::Global;
-use crate::limits::{ASK_INTERVAL, CLIENTS_SHOWN_MAX, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
+use crate::limits::{CLIENTS_SHOWN_MAX, CLUSTER_POLL_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
 
 /// Show how the cluster is.
@@ -24,37 +24,41 @@ pub(crate) struct Status {
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
     let status = call(global, "see how the cluster is", async |meta| match args.check {
-        true => known(meta).await,
+        true => wait_for_known_health(meta).await,
         false => meta.status().await,
     })?;
     output::show(global.json, &Json(&status), || describe(&status))?;
     if status.leader_id.is_none() {
-        return Err(Failure::new(Kind::Unreachable, "no metadata server leads")
+        return Err(Failure::new(FailureKind::Unreachable, "no metadata server leads")
             .hint("A majority of them must run and reach each other. Volumes that are in use go on meanwhile."));
     }
     if args.check && !status.is_from_leader() {
-        return Err(
-            Failure::new(Kind::Unreachable, "the leader of the metadata servers does not answer")
-                .hint("Only the leader knows how the cluster is. Check that this host reaches its address."),
-        );
+        return Err(Failure::new(
+            FailureKind::Unreachable,
+            "the leader of the metadata servers does not answer",
+        )
+        .hint("Only the leader knows how the cluster is. Check that this host reaches its address."));
     }
     if args.check && !status.problems.is_empty() {
         let problems = count(status.problems.len() as u64, "problem");
-        return Err(Failure::new(Kind::Unhealthy, format!("the cluster has {problems}")));
+        return Err(Failure::new(
+            FailureKind::Unhealthy,
+            format!("the cluster has {problems}"),
+        ));
     }
     Ok(())
 }
 
 /// Polls the cluster status until its health is no longer `Unknown`. After [`KNOWN_BOUND`], returns the last response
 /// regardless.
-pub(super) async fn known(meta: &MetaClient) -> Result<ClusterStatus, ClientError> {
+pub(super) async fn wait_for_known_health(meta: &MetaClient) -> Result<ClusterStatus, ClientError> {
     let end = Instant::now() + KNOWN_BOUND;
     loop {
         let status = meta.status().await?;
         if status.state() != Health::Unknown || Instant::now() >= end {
             return Ok(status);
         }
-        tokio::time::sleep(ASK_INTERVAL).await;
+        tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
     }
 }
 
@@ -144,13 +148,13 @@ fn summary(status: &ClusterStatus) -> Table {
 fn volumes(status: &ClusterStatus) -> String {
     let mut text = status.volumes.to_string();
     let is_complete = status.unhealthy.len() as u64 == status.volumes_unhealthy;
-    for (state, words) in [
+    for (state, expected) in [
         (Health::Unavailable, "unavailable"),
         (Health::Degraded, "degraded"),
         (Health::Unknown, "not compared yet"),
     ] {
         if let number @ 1.. = status.unhealthy.iter().filter(|volume| volume.state() == state).count() {
-            text += &format!(", {}{number} {words}", if is_complete { "" } else { "at least " });
+            text += &format!(", {}{number} {expected}", if is_complete { "" } else { "at least " });
         }
     }
     if status.groups_degraded > 0 {
@@ -235,7 +239,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_state_of_the_cluster_is_told_to_people() {
+    fn cluster_status_is_formatted_for_people() {
         insta::assert_snapshot!(describe(&status()), @"
         cluster   11111111-1111-1111-1111-111111111111
         state     degraded
@@ -261,7 +265,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn attachments_are_told_with_what_is_left_out() {
+    fn attachments_are_listed_with_what_is_left_out() {
         let client = ClientAttachments {
             client: "export, thread 1 of 2".to_string(),
             volume_count: 5,
@@ -277,7 +281,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn degraded_volumes_are_told_with_their_repairs() {
+    fn degraded_volumes_are_listed_with_their_repairs() {
         let text = describe(&ClusterStatus {
             volumes_unhealthy: 1,
             groups: 3,
@@ -310,7 +314,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_drain_tells_how_far_it_is_and_what_it_waits_for() {
+    fn a_drain_reports_progress_and_what_it_waits_for() {
         let drain = |replicas_left, replicas_moving, state: DrainState| Drain {
             node: "node-3".to_string(),
             state: state.into(),

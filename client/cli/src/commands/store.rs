@@ -2,7 +2,7 @@
 
 use cairn_api::Json;
 use cairn_api::admin::{ForgetStoreRequest, ListStoresRequest, Stores};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_stores::Remote;
 use clap::Subcommand;
 use serde_json::json;
@@ -110,7 +110,9 @@ fn list(global: &Global) -> Result<(), Failure> {
 
 fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     if all(global)?.stores.iter().all(|it| it.name != name) {
-        return Err(Failure::new(Kind::NotFound, format!("there is no store `{name}`")).hint("See `cairn store list`."));
+        return Err(
+            Failure::new(FailureKind::NotFound, format!("there is no store `{name}`")).hint("See `cairn store list`."),
+        );
     }
     output::confirm(
         &format!("Forget store {name}? The cluster will not notice if it has lost backups, or was replaced."),
@@ -126,6 +128,6 @@ fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
 }
 
 fn confirm_copy(kek: &str, yes: bool) -> Result<(), Failure> {
-    let question = format!("No backup can be read without the key `{kek}`. Does it have a copy outside the cluster?");
-    output::confirm(&question, yes)
+    let prompt = format!("No backup can be read without the key `{kek}`. Does it have a copy outside the cluster?");
+    output::confirm(&prompt, yes)
 }

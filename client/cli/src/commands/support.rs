@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cairn_api::admin::{ClusterStatus, ListEventsRequest, State};
 use cairn_api::internal::CollectDiagnosticsRequest;
 use cairn_api::{FreeText, Json, MetaClient};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -52,7 +52,7 @@ struct Summary {
 pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> {
     let file = args.file.display().to_string();
     if args.file.symlink_metadata().is_ok() {
-        return Err(Failure::new(Kind::Exists, format!("{file} exists")).hint("Name another file."));
+        return Err(Failure::new(FailureKind::Exists, format!("{file} exists")).hint("Name another file."));
     }
     let meta = context::meta_client(global)?;
     let unwritable = |error: io::Error| Failure::unwritable(&args.file, &error);
@@ -73,7 +73,7 @@ pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> 
     })?;
     if let Some(name) = &summary.unknown {
         return Err(
-            Failure::new(Kind::NotFound, format!("there is no node or export `{name}`"))
+            Failure::new(FailureKind::NotFound, format!("there is no node or export `{name}`"))
                 .hint("`cairn node list` and `cairn export list` show the names."),
         );
     }
@@ -99,25 +99,25 @@ struct Bundle<'a> {
 impl Bundle<'_> {
     async fn fill(mut self, meta: &MetaClient, status: &ClusterStatus, only: &[String]) -> io::Result<Summary> {
         self.add_json("status", &Json(status))?;
-        let mut asked = Vec::new();
+        let mut targets = Vec::new();
         for member in &status.members {
             let process = format!("meta/{}", member.id);
             let address = member.address.clone();
             match meta.status_of(&address).await {
                 Ok(own) => {
                     self.add_json(&format!("{process}/status"), &Json(&own))?;
-                    asked.push((process, MetaClient::new(vec![address], meta.identity().clone())));
+                    targets.push((process, MetaClient::new(vec![address], meta.identity().clone())));
                 }
-                Err(error) => self.miss(&process, error),
+                Err(error) => self.record_missing(&process, error),
             }
         }
         if status.is_from_leader() {
             let processes = self.add_lists(meta, only).await?;
-            asked.extend(processes.into_iter().map(|process| (process, meta.clone())));
+            targets.extend(processes.into_iter().map(|process| (process, meta.clone())));
         } else {
-            self.miss("events, lists, nodes and exports", "no metadata server leads");
+            self.record_missing("events, lists, nodes and exports", "no metadata server leads");
         }
-        self.add_processes(asked).await?;
+        self.add_processes(targets).await?;
         let summary = serde_json::to_value(&self.summary)?;
         self.add_json("bundle", &summary)?;
         self.archive.into_inner()?.finish()?.sync_all()?;
@@ -129,12 +129,12 @@ impl Bundle<'_> {
     async fn add_lists(&mut self, meta: &MetaClient, only: &[String]) -> io::Result<Vec<String>> {
         macro_rules! add {
             ($name:literal, $call:expr) => {{
-                let answer = $call.await;
-                match &answer {
+                let response = $call.await;
+                match &response {
                     Ok(message) => self.add_json($name, &Json(message))?,
-                    Err(error) => self.miss($name, error),
+                    Err(error) => self.record_missing($name, error),
                 }
-                answer.unwrap_or_default()
+                response.unwrap_or_default()
             }};
         }
         add!(
@@ -171,7 +171,7 @@ impl Bundle<'_> {
         for (kind, name, state) in all.filter(|(_, name, _)| only.is_empty() || only.contains(name)) {
             let process = format!("{kind}/{name}");
             match state {
-                State::Down => self.miss(
+                State::Down => self.record_missing(
                     &process,
                     format!("it is down. Add `journalctl -u cairn-{kind}` of its host"),
                 ),
@@ -181,21 +181,21 @@ impl Bundle<'_> {
         Ok(processes)
     }
 
-    async fn add_processes(&mut self, asked: Vec<(String, MetaClient)>) -> io::Result<()> {
-        let mut asked = asked.into_iter();
+    async fn add_processes(&mut self, targets: Vec<(String, MetaClient)>) -> io::Result<()> {
+        let mut targets = targets.into_iter();
         let mut open = JoinSet::new();
         loop {
-            for (process, meta) in asked.by_ref().take(COLLECTED_AT_ONCE_MAX - open.len()) {
+            for (process, meta) in targets.by_ref().take(COLLECTED_AT_ONCE_MAX - open.len()) {
                 let request = CollectDiagnosticsRequest {
                     process: process.clone(),
                 };
-                let meta = meta.with_patience(DIAGNOSTICS_DEADLINE);
+                let meta = meta.with_attempt_deadline(DIAGNOSTICS_DEADLINE);
                 open.spawn(async move { (process, meta.collect_diagnostics(request).await) });
             }
-            let Some((process, answer)) = open.join_next().await.transpose()? else {
+            let Some((process, response)) = open.join_next().await.transpose()? else {
                 return Ok(());
             };
-            match answer
+            match response
                 .map_err(|error| io::Error::other(error.message))
                 .and_then(|it| Diagnostics::unpack(&it.data))
             {
@@ -206,12 +206,12 @@ impl Bundle<'_> {
                     }
                     self.summary.processes.insert(process);
                 }
-                Err(error) => self.miss(&process, error),
+                Err(error) => self.record_missing(&process, error),
             }
         }
     }
 
-    fn miss(&mut self, what: &str, why: impl Display) {
+    fn record_missing(&mut self, what: &str, why: impl Display) {
         self.summary.missing.push(format!("{what}: {why}"));
     }
 

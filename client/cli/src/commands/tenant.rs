@@ -138,21 +138,21 @@ const HEADINGS: [&str; 7] = [
 ];
 
 fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
-    fn of(has: impl ToString, quota: Option<impl std::fmt::Display>) -> String {
+    fn usage_of_quota(has: impl ToString, quota: Option<impl std::fmt::Display>) -> String {
         has.to_string() + &quota.map(|quota| format!(" of {quota}")).unwrap_or_default()
     }
     let quotas = tenant.quotas.unwrap_or_default();
     [
         tenant.name.clone(),
-        of(tenant.volumes, quotas.volumes),
-        of(tenant.snapshots, quotas.snapshots),
-        of(
+        usage_of_quota(tenant.volumes, quotas.volumes),
+        usage_of_quota(tenant.snapshots, quotas.snapshots),
+        usage_of_quota(
             ByteSize(tenant.provisioned_bytes),
             quotas.provisioned_bytes.map(ByteSize),
         ),
-        of(size_if_known(tenant.used_bytes), quotas.used_bytes.map(ByteSize))
+        usage_of_quota(size_if_known(tenant.used_bytes), quotas.used_bytes.map(ByteSize))
             + if tenant.full { " (full)" } else { "" },
-        of(tenant.floor_iops, quotas.floor_iops),
+        usage_of_quota(tenant.floor_iops, quotas.floor_iops),
         limit::text(tenant.limits),
     ]
 }

@@ -47,7 +47,7 @@ enum Sort {
 }
 
 /// One sample of the volume and device load, fetched from the metadata servers.
-struct View {
+struct LoadSample {
     volumes: admin::ListVolumeLoadsResponse,
     /// Load per device, or `None` if the credential is not allowed to list devices.
     devices: Option<admin::ListDeviceLoadsResponse>,
@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, top: &Top) -> Result<(), Failure> {
     })
 }
 
-async fn fetch(meta: &MetaClient, sort: Sort, limit: u32) -> Result<View, ClientError> {
+async fn fetch(meta: &MetaClient, sort: Sort, limit: u32) -> Result<LoadSample, ClientError> {
     let order = i32::from(match sort {
         Sort::Iops => LoadOrder::Iops,
         Sort::Bandwidth => LoadOrder::Bandwidth,
@@ -91,21 +91,21 @@ async fn fetch(meta: &MetaClient, sort: Sort, limit: u32) -> Result<View, Client
         .await
     {
         Err(error) if error.code == Code::Denied => None,
-        answer => Some(answer?),
+        response => Some(response?),
     };
-    Ok(View {
+    Ok(LoadSample {
         volumes,
         devices,
         at: Instant::now(),
     })
 }
 
-fn print(global: &Global, view: &View) -> Result<(), Failure> {
+fn print(global: &Global, view: &LoadSample) -> Result<(), Failure> {
     let devices = view
         .devices
         .as_ref()
         .map(|it| Vec::from_iter(it.devices.iter().map(Json)));
-    let both = output::With {
+    let both = output::MergedJson {
         message: Json(&view.volumes),
         more: serde_json::json!({ "devices": devices }),
     };
@@ -120,23 +120,23 @@ fn print(global: &Global, view: &View) -> Result<(), Failure> {
 
 /// Runs the interactive display until the user quits. Key presses are handled even while a request to the metadata
 /// servers is in flight.
-async fn live(terminal: &mut DefaultTerminal, meta: &MetaClient, top: &Top, mut view: View) -> io::Result<()> {
+async fn live(terminal: &mut DefaultTerminal, meta: &MetaClient, top: &Top, mut view: LoadSample) -> io::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut sort = top.sort;
     let mut error = None;
-    let ask = |sort, pause| {
+    let request = |sort, pause| {
         Box::pin(async move {
             sleep(pause).await;
             fetch(meta, sort, top.limit).await
         })
     };
-    let mut asking = ask(sort, TOP_INTERVAL);
+    let mut pending = request(sort, TOP_INTERVAL);
     loop {
         terminal.draw(|frame| draw(frame, &view, sort, error.as_ref()))?;
         tokio::select! {
-            answer = &mut asking => {
-                error = answer.map(|new| view = new).err();
-                asking = ask(sort, TOP_INTERVAL);
+            response = &mut pending => {
+                error = response.map(|new| view = new).err();
+                pending = request(sort, TOP_INTERVAL);
             }
             event = next_event() => if let Event::Key(key) = event? {
                 sort = match key.code {
@@ -147,7 +147,7 @@ async fn live(terminal: &mut DefaultTerminal, meta: &MetaClient, top: &Top, mut 
                     KeyCode::Char('l') => Sort::Latency,
                     _ => continue,
                 };
-                asking = ask(sort, Default::default());
+                pending = request(sort, Default::default());
             },
             _ = terminated.recv() => return Ok(()),
         }
@@ -161,7 +161,7 @@ async fn next_event() -> io::Result<Event> {
     event::read()
 }
 
-fn draw(frame: &mut Frame<'_>, view: &View, sort: Sort, error: Option<&ClientError>) {
+fn draw(frame: &mut Frame<'_>, view: &LoadSample, sort: Sort, error: Option<&ClientError>) {
     let [head, body, foot] =
         Layout::vertical([Constraint::Length(2), Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
     let stale = error.map(|error| format!("{} old: {error}", ago(view.at.elapsed().as_millis() as u64)));
@@ -183,17 +183,11 @@ fn draw(frame: &mut Frame<'_>, view: &View, sort: Sort, error: Option<&ClientErr
         (" l latency ", Some(Sort::Latency)),
         (" q quit ", None),
     ];
-    let keys = keys.map(|(words, it)| {
-        if it == Some(sort) {
-            words.reversed()
-        } else {
-            words.dim()
-        }
-    });
+    let keys = keys.map(|(text, it)| if it == Some(sort) { text.reversed() } else { text.dim() });
     frame.render_widget(Line::from_iter(keys), foot);
 }
 
-impl View {
+impl LoadSample {
     fn headline(&self) -> String {
         let [read, write] = [self.volumes.read, self.volumes.write].map(|io| {
             let io = io.unwrap_or_default();
@@ -316,7 +310,7 @@ mod tests {
             repair_percent: 88,
             ..Default::default()
         }];
-        let view = View {
+        let view = LoadSample {
             volumes: admin::ListVolumeLoadsResponse {
                 volumes,
                 total: 1,
@@ -331,7 +325,7 @@ mod tests {
             let frame = terminal.draw(|frame| draw(frame, &view, Sort::Iops, None)).unwrap();
             String::from_iter(frame.buffer.content.iter().map(|cell| cell.symbol()))
         });
-        for words in [
+        for text in [
             "writes: 47 IOPS",
             "vm1",
             "41 ms",
@@ -340,7 +334,7 @@ mod tests {
             "(repairs) 88 %",
             "q quit",
         ] {
-            assert!(screen.contains(words), "{words}: {screen}");
+            assert!(screen.contains(text), "{text}: {screen}");
         }
     }
 }

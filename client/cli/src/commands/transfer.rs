@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use cairn_api::{Json, admin};
 use cairn_ops::copy::{self, CopyJob};
-use cairn_ops::image::{Format, Told};
+use cairn_ops::image::{Format, ImageHints};
 use cairn_ops::transfer::export::{self, Export, is_stdout};
 use cairn_ops::transfer::import::{self, Destination, Import};
 use cairn_ops::volumes::{create_request, with_profile};
@@ -16,7 +16,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 
 use super::qemu;
-use super::volume::{DomainArg, Encrypt, encryption};
+use super::volume::{DomainArg, EncryptArgs, encryption};
 use crate::args::Global;
 use crate::output;
 
@@ -39,7 +39,7 @@ pub(crate) struct CopyVolume {
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]
-    pub(crate) encrypt: Encrypt,
+    pub(crate) encrypt: EncryptArgs,
     /// Do not encrypt the new volume, even if the source is encrypted
     #[arg(long, conflicts_with_all = ["encrypt", "kek"])]
     pub(crate) decrypt: bool,
@@ -95,7 +95,7 @@ pub(crate) struct ImportVolume {
     #[arg(long, value_name = "NAME", conflicts_with_all = ["onto", "replicas", "failure_domain"])]
     pub(crate) profile: Option<String>,
     #[command(flatten)]
-    pub(crate) encrypt: Encrypt,
+    pub(crate) encrypt: EncryptArgs,
 }
 
 #[derive(Args, Debug)]
@@ -143,7 +143,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         kek: args.encrypt.kek.clone(),
         no_wait: args.no_wait,
     };
-    let copy::Copied {
+    let copy::CopyResult {
         volume,
         copied_bytes,
         is_smaller,
@@ -161,7 +161,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
     }
     output::show(
         global.json,
-        &output::With {
+        &output::MergedJson {
             message: Json(&volume),
             more: json!({ "copied_bytes": copied_bytes }),
         },
@@ -170,7 +170,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
 }
 
 pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> Result<(), Failure> {
-    let image = Told {
+    let image = ImageHints {
         name: args.file.clone(),
         format: args.format,
         disk: args.disk.clone(),
@@ -196,12 +196,12 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
         },
         (None, None) => unreachable!("the command line has one of them"),
     };
-    let import::Imported {
+    let import::ImportResult {
         volume,
         format,
         copied_bytes,
     } = import::run(ops, &Import { image, into }).await?;
-    super::attach::hasten_socket(global, &volume.name).await;
+    super::attach::create_socket_now(global, &volume.name).await;
     let text = format!(
         "imported {} ({}) into volume {} ({}, {} of data)\n",
         args.file.display(),
@@ -212,7 +212,7 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
     );
     output::show(
         global.json,
-        &output::With {
+        &output::MergedJson {
             message: Json(&volume),
             more: json!({ "copied_bytes": copied_bytes }),
         },
@@ -238,7 +238,7 @@ pub(super) async fn export(global: &Global, ops: &Ops, args: &ExportVolume) -> R
 pub(super) fn print_exported(
     global: &Global,
     args: &Export,
-    done: &export::Exported,
+    done: &export::ExportResult,
     more: serde_json::Value,
 ) -> Result<(), Failure> {
     let data = ByteSize(done.data_bytes);
@@ -247,9 +247,9 @@ pub(super) fn print_exported(
         "exported {} to {} ({}, {data} of {size})",
         args.source, done.file, done.format
     );
-    let done = output::With { message: done, more };
+    let done = output::MergedJson { message: done, more };
     if is_stdout(&args.output) {
-        output::say(if global.json {
+        output::print_stderr(if global.json {
             serde_json::json!(done).to_string()
         } else {
             text

@@ -6,12 +6,12 @@ use cairn_api::names::former_name;
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::volumes::failed;
-use cairn_ops::{Failure, Kind, Ops};
+use cairn_ops::{Failure, FailureKind, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{block_on, confirmed, size_if_known, utc};
+use super::{block_on, run_confirmed, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
@@ -44,7 +44,7 @@ pub(crate) enum TrashCommand {
     #[command(after_help = "Example:\n  cairn trash restore demo\n  cairn trash restore --id 7 --name demo-old")]
     Restore {
         #[command(flatten)]
-        which: InTrash,
+        which: TrashedVolumeArgs,
         /// Another name than the one that it had
         #[arg(long)]
         name: Option<String>,
@@ -53,9 +53,9 @@ pub(crate) enum TrashCommand {
     #[command(after_help = "Example:\n  cairn trash purge demo\n  cairn trash purge --all --yes")]
     Purge {
         #[command(flatten)]
-        which: InTrash,
+        which: TrashedVolumeArgs,
         /// All that `cairn trash list` shows, except those that stay for their snapshots
-        #[arg(long, group = "InTrash")]
+        #[arg(long, group = "TrashedVolumeArgs")]
         all: bool,
         /// Do not ask. Needed where there is no terminal to ask on
         #[arg(long, short)]
@@ -65,7 +65,7 @@ pub(crate) enum TrashCommand {
 
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
-pub(crate) struct InTrash {
+pub(crate) struct TrashedVolumeArgs {
     /// The name that the volume had
     pub(crate) volume: Option<String>,
     /// Its id, if several had that name
@@ -90,7 +90,7 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
             TrashCommand::Purge { all: true, yes, .. } => {
                 let (retained, mut trash): (Vec<_>, Vec<_>) = trash.into_iter().partition(|volume| volume.retained);
                 if !retained.is_empty() && !global.json {
-                    output::say(format!("volumes that stay for their snapshots: {}", retained.len()));
+                    output::print_stderr(format!("volumes that stay for their snapshots: {}", retained.len()));
                     if trash.is_empty() {
                         return Ok(());
                     }
@@ -112,7 +112,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let name = &args.name;
     let volume = look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let size = ByteSize(volume.size_bytes);
-    let question = match args.now {
+    let prompt = match args.now {
         true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
         false if args.when_unused => format!("Delete volume {name} ({size}), and keep its snapshots?"),
         false => format!("Put volume {name} ({size}) into the trash?"),
@@ -121,7 +121,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let selector = || VolumeSelector::id(volume.id);
     let force = args.force;
     let doing = format!("delete volume `{name}`");
-    let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
+    let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| match args.now {
         true => {
             meta.delete_volume(admin::DeleteVolumeRequest {
                 volume: selector(),
@@ -138,8 +138,8 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
             .await
         }
     });
-    let volume = answer.await?;
-    let text = match kept_until(&volume).filter(|_| !args.now) {
+    let volume = response.await?;
+    let text = match purge_time(&volume).filter(|_| !args.now) {
         Some(until) if volume.locked_until_unix_ms.is_some() => format!(
             "volume {name} has a locked snapshot, and is in the trash until {}\n",
             utc(until)
@@ -161,7 +161,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
 
 /// Returns the time (Unix ms) at which the metadata leader will purge the trashed `volume`, or `None` if no purge is
 /// scheduled. A snapshot lock postpones the purge.
-fn kept_until(volume: &admin::Volume) -> Option<u64> {
+fn purge_time(volume: &admin::Volume) -> Option<u64> {
     Some(volume.purge_unix_ms?.max(volume.locked_until_unix_ms()))
 }
 
@@ -176,7 +176,7 @@ fn deleted(volume: &admin::Volume) -> String {
     format!("deleted volume {}\n{rest}\n", volume.name)
 }
 
-fn choose(mut trash: Vec<admin::Volume>, which: &InTrash) -> Result<admin::Volume, Failure> {
+fn choose(mut trash: Vec<admin::Volume>, which: &TrashedVolumeArgs) -> Result<admin::Volume, Failure> {
     let is_named = |name: &str| {
         which
             .volume
@@ -185,7 +185,7 @@ fn choose(mut trash: Vec<admin::Volume>, which: &InTrash) -> Result<admin::Volum
     };
     trash.retain(|volume| which.id == Some(volume.id) || is_named(&volume.name));
     match trash.len() {
-        0 => Err(Failure::new(Kind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
+        0 => Err(Failure::new(FailureKind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
         1 => Ok(trash.remove(0)),
         count => Err(Failure::usage(format!(
             "{count} volumes in the trash had the name `{}`",
@@ -214,7 +214,7 @@ fn table(trash: &[admin::Volume]) -> String {
             utc(volume.trashed_unix_ms()),
             match volume.retained {
                 true => "its last snapshot is gone".into(),
-                false => kept_until(volume).map_or("you purge it".into(), utc),
+                false => purge_time(volume).map_or("you purge it".into(), utc),
             },
         ]);
     }
@@ -227,15 +227,15 @@ async fn restore(
     volume: &admin::Volume,
     name: Option<String>,
 ) -> Result<(), Failure> {
-    let answer = meta
+    let response = meta
         .restore_volume(admin::RestoreVolumeRequest {
             volume: VolumeSelector::id(volume.id),
             name,
         })
         .await;
-    let volume = answer.map_err(
+    let volume = response.map_err(
         |error| match failed(meta, format!("restore volume `{}`", volume.name), &error) {
-            taken if taken.kind == Kind::Exists => taken.hint("--name NAME restores it under another name."),
+            taken if taken.kind == FailureKind::Exists => taken.hint("--name NAME restores it under another name."),
             other => other,
         },
     )?;
@@ -248,17 +248,17 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], ye
         [one] => format!("volume {}", one.name),
         _ => format!("{} volumes", volumes.len()),
     };
-    let question = format!("Delete {what} with all data and snapshots, for good?");
+    let prompt = format!("Delete {what} with all data and snapshots, for good?");
     // Go in reverse id order: a clone has a higher id than its origin and must be purged first.
     for (done, volume) in (0..).zip(volumes.iter().rev()) {
         let doing = format!("purge volume `{}`", volume.name);
-        let answer = confirmed(meta, &doing, (&question, yes || done > 0), async |meta| {
+        let response = run_confirmed(meta, &doing, (&prompt, yes || done > 0), async |meta| {
             meta.purge_volume(admin::PurgeVolumeRequest {
                 volume: VolumeSelector::id(volume.id),
             })
             .await
         });
-        answer.await.map_err(|failure| match done {
+        response.await.map_err(|failure| match done {
             0 => failure,
             _ => failure.add_hint(format!(
                 "{} went before. `cairn trash list` shows the rest.",

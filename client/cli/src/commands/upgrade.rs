@@ -28,7 +28,7 @@ enum UpgradeCommand {
         after_help = "Other hosts wait until its node and its metadata server have restarted.\n\n\
                             Example:\n  cairn upgrade wait host-1"
     )]
-    Wait(Wait),
+    Wait(WaitArgs),
     /// Switch to the formats of the new version; there is no way back
     #[command(after_help = "Example:\n  cairn upgrade finish")]
     Finish {
@@ -39,7 +39,7 @@ enum UpgradeCommand {
 }
 
 #[derive(Args, Debug)]
-struct Wait {
+struct WaitArgs {
     /// The name of a node or a host, or one process: meta/ID or node/NAME
     host: String,
     /// Give up after this time
@@ -61,7 +61,7 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
                 table(&upgrade.processes) + &history(&upgrade.history) + &summary(&upgrade)
             })
         }
-        Some(UpgradeCommand::Wait(Wait { host, cancel: true, .. })) => {
+        Some(UpgradeCommand::Wait(WaitArgs { host, cancel: true, .. })) => {
             let ended = call(global, &format!("cancel the restart of `{host}`"), async |meta| {
                 meta.cancel_restart(CancelRestartRequest { host: host.clone() }).await
             })?;
@@ -78,8 +78,8 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
             })
         }
         Some(UpgradeCommand::Finish { yes }) => {
-            let question = "Finish the upgrade? Older versions can't run afterwards.";
-            let finished = call_confirmed(global, "finish the upgrade", (question, *yes), async |meta| {
+            let prompt = "Finish the upgrade? Older versions can't run afterwards.";
+            let finished = call_confirmed(global, "finish the upgrade", (prompt, *yes), async |meta| {
                 meta.finish_upgrade(FinishUpgradeRequest {}).await
             })?;
             output::show(global.json, &Json(&finished), || {
@@ -103,7 +103,7 @@ async fn all_pages(meta: &MetaClient) -> Result<Upgrade, ClientError> {
     Ok(all)
 }
 
-async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart, ClientError> {
+async fn wait(meta: &MetaClient, args: &WaitArgs, is_quiet: bool) -> Result<Restart, ClientError> {
     use Code::{Busy, NotLeader, NotReady, Timeout, Unreachable, WouldStop};
     let request = ReserveRestartRequest {
         host: args.host.clone(),
@@ -118,7 +118,7 @@ async fn wait(meta: &MetaClient, args: &Wait, is_quiet: bool) -> Result<Restart,
         match meta.reserve_restart(request.clone()).await {
             Err(error) if may_pass(error.code) && began.elapsed() < args.timeout.0 => {
                 if said != error.message && !is_quiet {
-                    output::say(format!("waiting: {}", error.message));
+                    output::print_stderr(format!("waiting: {}", error.message));
                 }
                 said = error.message;
             }

@@ -16,7 +16,7 @@ use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
-use super::balance::tell_coverage;
+use super::balance::print_coverage;
 use super::evict::{self, EvictVolume};
 use super::limit::{self, LimitVolume};
 use super::recover::{self, AdoptVolume};
@@ -118,7 +118,7 @@ pub(crate) struct CreateVolume {
     #[arg(long, value_enum, default_value_t = OnFullArg::Error)]
     pub(crate) on_full: OnFullArg,
     #[command(flatten)]
-    pub(crate) encrypt: Encrypt,
+    pub(crate) encrypt: EncryptArgs,
     /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
@@ -163,7 +163,7 @@ pub(crate) enum OnFullArg {
 
 /// Whether a new volume is encrypted.
 #[derive(Args, Debug)]
-pub(crate) struct Encrypt {
+pub(crate) struct EncryptArgs {
     /// Encrypt it. Storage nodes and metadata servers never get its key
     #[arg(long)]
     pub(crate) encrypt: bool,
@@ -172,7 +172,7 @@ pub(crate) struct Encrypt {
     pub(crate) kek: Option<String>,
 }
 
-impl Encrypt {
+impl EncryptArgs {
     /// Returns the name of the key-encryption key for a new volume, or `None` for no encryption. `inherited` is the
     /// source volume's key when copying, used unless `--kek` is given.
     pub(crate) fn kek(&self, inherited: Option<String>) -> Option<String> {
@@ -302,7 +302,7 @@ pub(crate) struct CloneVolume {
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]
-    pub(crate) encrypt: Encrypt,
+    pub(crate) encrypt: EncryptArgs,
 }
 
 #[derive(Args, Debug)]
@@ -407,11 +407,11 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         Err(error) if error.code == Code::NameTaken && args.if_missing => (look_up_same(meta, &request).await?, false),
         Err(error) => return Err(failed(meta, format!("create volume `{}`", args.name), &error)),
     };
-    super::attach::hasten_socket(global, &volume.name).await;
-    tell_coverage(global, &volume);
+    super::attach::create_socket_now(global, &volume.name).await;
+    print_coverage(global, &volume);
     output::show(
         global.json,
-        &output::With {
+        &output::MergedJson {
             message: Json(&volume),
             more: json!({ "created": is_new }),
         },
@@ -440,7 +440,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
 }
 
 /// Fetches the volume list page by page, keeping in memory only the volumes that will be shown.
-async fn listed(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResponse, ClientError> {
+async fn fetch_volumes(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResponse, ClientError> {
     let limit = args.limit.map_or(usize::MAX, |limit| limit as usize);
     let mut request = ListVolumesRequest {
         prefix: args.prefix.clone().unwrap_or_default(),
@@ -473,7 +473,7 @@ async fn listed(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResp
 }
 
 async fn list(global: &Global, meta: &MetaClient, args: &ListVolumes) -> Result<(), Failure> {
-    let all = listed(meta, args)
+    let all = fetch_volumes(meta, args)
         .await
         .map_err(|error| failed(meta, "list volumes".into(), &error))?;
     let waits = |RecoveredVolume { name, id, .. }: &RecoveredVolume| {
@@ -502,7 +502,7 @@ fn table(volumes: &[Volume]) -> String {
     let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "USED BY"]).right(&[1, 2, 3]);
     for volume in volumes {
         // Prefer the guest's name to the client's address, because one export serves many guests.
-        let guest = volume.guest.as_ref().map(guest_words);
+        let guest = volume.guest.as_ref().map(describe_guest);
         let client = volume.attachment.as_ref().map(|it| it.address.as_str());
         table.row([
             volume.name.as_str(),
@@ -516,7 +516,7 @@ fn table(volumes: &[Volume]) -> String {
     table.render()
 }
 
-fn guest_words(guest: &Guest) -> String {
+fn describe_guest(guest: &Guest) -> String {
     let state = match guest.state() {
         GuestState::Dead => ": dead",
         GuestState::Unreachable => ": unreachable",
@@ -528,8 +528,8 @@ fn guest_words(guest: &Guest) -> String {
 async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(), Failure> {
     let volume = VolumeSelector::name(&args.name);
     let details = true;
-    let answer = meta.get_volume(GetVolumeRequest { volume, details }).await;
-    let volume = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
+    let response = meta.get_volume(GetVolumeRequest { volume, details }).await;
+    let volume = response.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
     output::show(global.json, &Json(&volume), || describe(&volume))
 }
 
@@ -605,7 +605,7 @@ fn facts(volume: &Volume) -> Table {
         Some(guest) if volume.attachment.is_none() && guest.state() != GuestState::Dead => {
             table.row(["guest", &format!("{}, which may come back", guest.description)])
         }
-        Some(guest) => table.row(["guest", &guest_words(guest)]),
+        Some(guest) => table.row(["guest", &describe_guest(guest)]),
         None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
         None => {}
     }
@@ -661,7 +661,7 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
         Growth::By(more) => before.size_bytes.saturating_add(more.0),
     };
     let volume = VolumeSelector::id(before.id);
-    let answer = ops
+    let response = ops
         .meta
         .resize_volume(ResizeVolumeRequest {
             volume,
@@ -669,8 +669,8 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
             force: args.force,
         })
         .await;
-    let volume = answer.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
-    tell_coverage(global, &volume);
+    let volume = response.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
+    print_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         format!("volume {} has {} now\n", volume.name, ByteSize(volume.size_bytes))
     })
@@ -742,9 +742,9 @@ async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result
         kek: args.encrypt.kek(None),
         ..Default::default()
     };
-    let volume = clones::create(meta, snapshots::named(&args.source), request).await?;
-    super::attach::hasten_socket(global, &volume.name).await;
-    tell_coverage(global, &volume);
+    let volume = clones::create(meta, snapshots::by_name(&args.source), request).await?;
+    super::attach::create_socket_now(global, &volume.name).await;
+    print_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
         format!(
             "created volume {} ({}) as a clone of {}\n",

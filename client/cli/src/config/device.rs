@@ -65,8 +65,8 @@ struct Table {
 
 impl<'de> Deserialize<'de> for DeviceSection {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DeviceSection, D::Error> {
-        struct Either;
-        impl<'de> Visitor<'de> for Either {
+        struct PathOrTableVisitor;
+        impl<'de> Visitor<'de> for PathOrTableVisitor {
             type Value = DeviceSection;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -82,7 +82,7 @@ impl<'de> Deserialize<'de> for DeviceSection {
                 Ok(DeviceSection { path, write_cache })
             }
         }
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(PathOrTableVisitor)
     }
 }
 

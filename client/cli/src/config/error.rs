@@ -132,12 +132,15 @@ fn unknown_key(message: &str) -> Option<(String, Vec<String>)> {
 
 /// The known key that differs least, if it differs by little.
 fn nearest<'a>(key: &str, known: &'a [String]) -> Option<&'a str> {
-    let (distance, near) = known.iter().map(|known| (edits(key, known), known.as_str())).min()?;
+    let (distance, near) = known
+        .iter()
+        .map(|known| (edit_distance(key, known), known.as_str()))
+        .min()?;
     (distance <= 1 + key.len() / 4).then_some(near)
 }
 
 /// Levenshtein's distance, over bytes: keys are ASCII.
-fn edits(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
         let mut diagonal = row[0];
@@ -167,6 +170,6 @@ mod tests {
         assert_eq!(nearest("device", &known), Some("devices"));
         assert_eq!(nearest("lisen", &known), Some("listen"));
         assert_eq!(nearest("colour", &known), None);
-        assert_eq!(edits("kitten", "sitting"), 3);
+        assert_eq!(edit_distance("kitten", "sitting"), 3);
     }
 }

@@ -121,8 +121,9 @@ impl Config {
         // Commands find a configuration in the working directory, where another user may have put it.
         let is_own = [0, rustix::process::geteuid().as_raw()].contains(&found.uid()) && found.mode() & 0o002 == 0;
         if !is_own && !config.keys.is_empty() {
-            let words = "[keys] can name programs to run, and another user can change the file: chown or chmod o-w it";
-            return Err(read(std::io::Error::other(words)));
+            let message =
+                "[keys] can name programs to run, and another user can change the file: chown or chmod o-w it";
+            return Err(read(std::io::Error::other(message)));
         }
         let absolute = std::path::absolute(path).map_err(read)?;
         config.resolve(absolute.parent().unwrap_or(Path::new("/")));

@@ -49,7 +49,7 @@ impl StoreSection {
             secret_file: self.secret_file,
             kek: self.kek.unwrap_or_else(|| "backup".into()),
             rate: self.rate.map(|rate| rate.0),
-            grace: self.grace.map_or(cairn_offsite::limits::GRACE, |grace| grace.0),
+            grace: self.grace.map_or(cairn_backup::limits::GRACE, |grace| grace.0),
             lock: self.lock.map(|lock| lock.0),
         };
         settings.check()?;
@@ -76,6 +76,6 @@ impl Config {
         })?;
         section
             .settings()
-            .map_err(|failure| Failure::usage(format!("[stores.{name}]: {}", failure.what)))
+            .map_err(|failure| Failure::usage(format!("[stores.{name}]: {}", failure.message)))
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=DEV_NODES_MAX))]
     pub(crate) nodes: Option<u32>,
     /// Metadata servers: 1, 3 or 5 [default: 3, or as many as DIR has]
-    #[arg(long, value_name = "N", value_parser = odd)]
+    #[arg(long, value_name = "N", value_parser = parse_odd_count)]
     pub(crate) metas: Option<u32>,
     /// Threads of the export [default: one for two cores, at most 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
@@ -99,7 +99,7 @@ impl std::str::FromStr for VolumeSpec {
 }
 
 /// A majority of an even number is no smaller than that of the next odd one, and fails sooner.
-fn odd(text: &str) -> Result<u32, String> {
+fn parse_odd_count(text: &str) -> Result<u32, String> {
     let number: u32 = text.parse().map_err(|_| "write a number".to_string())?;
     if number % 2 == 1 && number <= DEV_METAS_MAX {
         Ok(number)

@@ -4,11 +4,11 @@
 use std::path::Path;
 
 use cairn_meta::Bootstrap;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Credential, Role};
 
-use super::layout::{Layout, Part};
-use super::memory::Memory;
+use super::layout::{ChildId, Layout};
+use super::state::DevState;
 use crate::serve::meta::failure;
 
 /// Name of the development cluster's principal that has all rights. Administration commands and the metadata servers
@@ -23,30 +23,30 @@ pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
 ];
 
 /// Returns the name of the principal whose credential the process `part` runs with.
-pub(crate) fn principal(part: Part) -> &'static str {
+pub(crate) fn principal(part: ChildId) -> &'static str {
     match part {
-        Part::Meta(_) => OPERATOR,
+        ChildId::Meta(_) => OPERATOR,
         _ => part.command(),
     }
 }
 
 /// Creates the cluster if the directory is new, or begins metadata recovery if `recover` is set. Returns the operator
 /// credential, updated with the current metadata server addresses.
-pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result<Credential, Failure> {
-    let has_data = |part: &Part| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
-    let used: Vec<Part> = memory.parts().into_iter().filter(has_data).collect();
+pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Result<Credential, Failure> {
+    let has_data = |part: &ChildId| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
+    let used: Vec<ChildId> = memory.parts().into_iter().filter(has_data).collect();
     let addresses = memory.meta_addresses();
-    let metas = used.iter().filter(|part| matches!(part, Part::Meta(_))).count();
+    let metas = used.iter().filter(|part| matches!(part, ChildId::Meta(_))).count();
     if recover && used.is_empty() {
         let what = format!("{} has no cluster to recover", layout.dir().display());
         return Err(Failure::usage(what).hint("Name the cluster's directory with --dir."));
     } else if recover {
         super::recover::begin(layout, memory)?;
     } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
-        found(layout, &addresses)?;
+        create_cluster(layout, &addresses)?;
     } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
         let what = format!("{} has devices, but its metadata is gone", layout.dir().display());
-        return Err(Failure::new(Kind::Refused, what)
+        return Err(Failure::new(FailureKind::Refused, what)
             .hint("Nothing was changed. `cairn dev --recover` makes the metadata anew from the devices."));
     }
     let path = layout.credential(OPERATOR);
@@ -60,7 +60,7 @@ pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result
 
 /// Creates a new cluster: writes the credential files, then the first metadata server's data. The metadata is written
 /// last, so that an interrupted attempt is redone from scratch on the next start.
-fn found(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
+fn create_cluster(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
     let hosts = ["localhost", "127.0.0.1", "::1"].map(String::from);
     let mut bootstrap = Bootstrap::new(1, &addresses[0]).map_err(failure)?;
     for (name, roles) in PRINCIPALS {
@@ -68,7 +68,7 @@ fn found(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
         credential.meta = addresses.to_vec();
         save(&credential, &layout.credential(name))?;
     }
-    bootstrap.store(&layout.data(Part::Meta(1))).map_err(failure)
+    bootstrap.store(&layout.data(ChildId::Meta(1))).map_err(failure)
 }
 
 fn save(credential: &Credential, path: &Path) -> Result<(), Failure> {

@@ -8,15 +8,15 @@ use std::time::Instant;
 use cairn_api::admin;
 use cairn_ops::Failure;
 use cairn_proto::units::ByteSize;
-use cairn_storage_node::process::memory::of_host;
+use cairn_storage_node::process::memory::host_memory;
 use cairn_trust::Credential;
 use serde::{Deserialize, Serialize};
 
 use super::args::Dev;
+use super::children::write_configs;
 use super::credentials::OPERATOR;
-use super::layout::{Layout, Part};
-use super::memory::Memory;
-use super::parts::write_configs;
+use super::layout::{ChildId, Layout};
+use super::state::DevState;
 use super::{Cluster, DEVICE_SIZE, counts, node_memory, say};
 use crate::commands::block_on;
 use crate::context::client_of;
@@ -33,7 +33,7 @@ struct Request {
 /// Requests more storage nodes from the `cairn dev` that is already running, and waits until they are up. Returns the
 /// error `occupied` if there are no nodes to add.
 pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<(), Failure> {
-    let memory = Memory::load(&layout.state())?;
+    let memory = DevState::load(&layout.state())?;
     let before = memory.counts().1;
     let nodes = counts(&memory, args)?.1;
     if !memory.was_ready() || nodes == before || args.recover {
@@ -42,7 +42,7 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
     let request = Request {
         nodes,
         device_bytes: args.device_size.unwrap_or(DEVICE_SIZE).0,
-        node_memory_bytes: node_memory(args.memory, of_host(), nodes)?.0,
+        node_memory_bytes: node_memory(args.memory, host_memory(), nodes)?.0,
     };
     let path = layout.growth();
     let text = toml::to_string(&request).expect("numbers are TOML");
@@ -52,7 +52,7 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
     let added = count((nodes - before).into(), "storage node");
     say!("adding {added} to the running cluster; only --device-size and --memory apply");
     let meta = client_of(&Credential::load(layout.credential(OPERATOR))?);
-    let mut missing: Vec<String> = (before + 1..=nodes).map(|k| Part::Node(k).to_string()).collect();
+    let mut missing: Vec<String> = (before + 1..=nodes).map(|k| ChildId::Node(k).to_string()).collect();
     block_on(async {
         let end = Instant::now() + START_BOUND;
         while Instant::now() < end {
@@ -84,11 +84,11 @@ impl Cluster<'_> {
             return Ok(());
         };
         withdraw(self.layout);
-        let added = self.memory.add_nodes(request.nodes)?;
-        self.memory.store(&self.layout.state())?;
-        self.wishes.device_size = ByteSize(request.device_bytes);
-        self.wishes.node_memory = ByteSize(request.node_memory_bytes);
-        write_configs(self.layout, self.memory, &added, &self.wishes)?;
+        let added = self.state.add_nodes(request.nodes)?;
+        self.state.store(&self.layout.state())?;
+        self.settings.device_size = ByteSize(request.device_bytes);
+        self.settings.node_memory = ByteSize(request.node_memory_bytes);
+        write_configs(self.layout, self.state, &added, &self.settings)?;
         for part in added {
             self.parts.start(part)?;
             say!("added {part}");

@@ -18,7 +18,7 @@ const DEFAULT_DIR: &str = "cairn-data";
 
 /// Identifies one child process of a development cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Part {
+pub(crate) enum ChildId {
     /// A metadata server, numbered from 1.
     Meta(u32),
     /// A storage node, numbered from 1.
@@ -29,38 +29,38 @@ pub(crate) enum Part {
     Mover,
 }
 
-impl Part {
+impl ChildId {
     /// Returns true for metadata servers and storage nodes, the processes that have a data directory and a listening
     /// port.
     pub(crate) fn is_server(self) -> bool {
-        matches!(self, Part::Meta(_) | Part::Node(_))
+        matches!(self, ChildId::Meta(_) | ChildId::Node(_))
     }
 
     /// Returns the `cairn serve` subcommand that runs this process.
     pub(crate) fn command(self) -> &'static str {
         match self {
-            Part::Meta(_) => "meta",
-            Part::Node(_) => "node",
-            Part::Export => "export",
-            Part::Mover => "mover",
+            ChildId::Meta(_) => "meta",
+            ChildId::Node(_) => "node",
+            ChildId::Export => "export",
+            ChildId::Mover => "mover",
         }
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for ChildId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Part::Meta(k) | Part::Node(k) => write!(f, "{}-{k}", self.command()),
-            Part::Export | Part::Mover => f.write_str(self.command()),
+            ChildId::Meta(k) | ChildId::Node(k) => write!(f, "{}-{k}", self.command()),
+            ChildId::Export | ChildId::Mover => f.write_str(self.command()),
         }
     }
 }
 
-impl std::str::FromStr for Part {
+impl std::str::FromStr for ChildId {
     type Err = ();
 
-    fn from_str(text: &str) -> Result<Part, ()> {
-        if let Some(part) = [Part::Export, Part::Mover]
+    fn from_str(text: &str) -> Result<ChildId, ()> {
+        if let Some(part) = [ChildId::Export, ChildId::Mover]
             .into_iter()
             .find(|part| part.command() == text)
         {
@@ -69,8 +69,8 @@ impl std::str::FromStr for Part {
         let (command, k) = text.split_once('-').ok_or(())?;
         let number = k.parse().map_err(|_| ())?;
         let part = match command {
-            "meta" => Part::Meta(number),
-            "node" => Part::Node(number),
+            "meta" => ChildId::Meta(number),
+            "node" => ChildId::Node(number),
             _ => return Err(()),
         };
         // Accept only canonical names: reject `node-01` and `node-0`.
@@ -132,7 +132,7 @@ impl Layout {
 
     /// Grants search (execute) permission on the socket directory to the users whom `access` allows to use the sockets.
     /// Secrets and subdirectories remain inaccessible to them.
-    pub(crate) fn open_way_to_socket(&self, access: SocketAccess) -> Result<(), Failure> {
+    pub(crate) fn grant_socket_access(&self, access: SocketAccess) -> Result<(), Failure> {
         // Turn the socket's group and other write bits into the matching search bits for the directory.
         let search = (access.mode & 0o022) >> 1;
         if search == 0 {
@@ -212,7 +212,7 @@ impl Layout {
 
     /// Returns the data directory of the process `part`, which holds a metadata server's Raft log or a storage node's
     /// device files.
-    pub(crate) fn data(&self, part: Part) -> PathBuf {
+    pub(crate) fn data(&self, part: ChildId) -> PathBuf {
         self.sub(&part.to_string())
     }
 
@@ -222,17 +222,17 @@ impl Layout {
     }
 
     /// Returns the path of the configuration file of the process `part`.
-    pub(crate) fn part_config(&self, part: Part) -> PathBuf {
+    pub(crate) fn part_config(&self, part: ChildId) -> PathBuf {
         self.part_configs().join(format!("{part}.toml"))
     }
 
     /// Returns the path of the PID file of the process `part`.
-    pub(crate) fn pid_file(&self, part: Part) -> PathBuf {
+    pub(crate) fn pid_file(&self, part: ChildId) -> PathBuf {
         self.sub("run").join(format!("{part}.pid"))
     }
 
     /// Returns the path of the log file of the process `part`.
-    pub(crate) fn log(&self, part: Part) -> PathBuf {
+    pub(crate) fn log(&self, part: ChildId) -> PathBuf {
         self.sub("log").join(format!("{part}.log"))
     }
 
@@ -283,12 +283,12 @@ fn check_private(dir: &Path) -> Result<(), Failure> {
     let found = fs::symlink_metadata(dir)
         .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;
     let user = rustix::process::geteuid().as_raw();
-    let (words, hint) = if !found.is_dir() {
+    let (message, hint) = if !found.is_dir() {
         ("is a link, not a directory", "Name the directory itself.".to_string())
     } else if found.uid() != user {
-        let words = "belongs to another user, who could read and change the cluster";
+        let message = "belongs to another user, who could read and change the cluster";
         (
-            words,
+            message,
             "Choose a directory of your own that has a short path, with --dir.".to_string(),
         )
     } else if found.mode() & 0o022 != 0 {
@@ -300,7 +300,7 @@ fn check_private(dir: &Path) -> Result<(), Failure> {
     } else {
         return Ok(());
     };
-    Err(Failure::usage(format!("{} {words}", dir.display())).hint(hint))
+    Err(Failure::usage(format!("{} {message}", dir.display())).hint(hint))
 }
 
 #[cfg(test)]
@@ -311,21 +311,21 @@ mod tests {
 
     #[test]
     fn parts_have_names_that_lead_back_to_them() {
-        for part in [Part::Meta(1), Part::Node(12), Part::Export, Part::Mover] {
+        for part in [ChildId::Meta(1), ChildId::Node(12), ChildId::Export, ChildId::Mover] {
             assert_eq!(part.to_string().parse(), Ok(part));
         }
         for wrong in ["meta", "meta-", "node-0", "node-01", "export-1", "x-1", ""] {
-            assert!(wrong.parse::<Part>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ChildId>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn the_paths_are_those_of_the_contract() {
         let layout = Layout::new(Some(Path::new("/d"))).unwrap();
-        assert_eq!(layout.pid_file(Part::Meta(1)), Path::new("/d/run/meta-1.pid"));
-        assert_eq!(layout.pid_file(Part::Export), Path::new("/d/run/export.pid"));
-        assert_eq!(layout.log(Part::Node(2)), Path::new("/d/log/node-2.log"));
-        assert_eq!(layout.data(Part::Node(2)), Path::new("/d/node-2"));
+        assert_eq!(layout.pid_file(ChildId::Meta(1)), Path::new("/d/run/meta-1.pid"));
+        assert_eq!(layout.pid_file(ChildId::Export), Path::new("/d/run/export.pid"));
+        assert_eq!(layout.log(ChildId::Node(2)), Path::new("/d/log/node-2.log"));
+        assert_eq!(layout.data(ChildId::Node(2)), Path::new("/d/node-2"));
         assert_eq!(layout.config(), Path::new("/d/cairn.toml"));
         assert_eq!(layout.uri("demo"), "nbd+unix:///demo?socket=/d/nbd.sock");
     }
@@ -352,13 +352,13 @@ mod tests {
             layout
                 .create()
                 .unwrap_err()
-                .what
+                .message
                 .contains("can be changed by other users")
         );
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
         fs::remove_dir(dir.join("run")).unwrap();
         symlink(parent.path(), dir.join("run")).unwrap();
-        assert!(layout.create().unwrap_err().what.contains("is a link"));
+        assert!(layout.create().unwrap_err().message.contains("is a link"));
     }
 
     #[test]

@@ -5,11 +5,11 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::layout::{Layout, Part};
+use super::layout::{ChildId, Layout};
 use crate::limits::{KILL_BOUND, STOP_BOUND};
 
 /// Polling interval while waiting for leftover processes to exit.
@@ -25,7 +25,7 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
-    /// Locks the cluster's directory. Fails with `Kind::Occupied` if another `cairn dev` holds the lock.
+    /// Locks the cluster's directory. Fails with `FailureKind::Occupied` if another `cairn dev` holds the lock.
     pub(crate) fn acquire(layout: &Layout) -> Result<DirLock, Failure> {
         let path = layout.lock();
         let what = |error| {
@@ -52,7 +52,7 @@ impl DirLock {
                 pid => format!(" (process {pid})"),
             };
             return Err(Failure::new(
-                Kind::Occupied,
+                FailureKind::Occupied,
                 format!("another cairn dev{owner} runs in {}", layout.dir().display()),
             )
             .hint("Use the cluster that it runs, stop it with Ctrl-C, or choose another directory with --dir."));
@@ -71,7 +71,7 @@ impl DirLock {
 }
 
 /// Scans `/proc` for running processes of this cluster, regardless of who started them. Returns each with its PID.
-pub(crate) fn running(layout: &Layout) -> Vec<(Part, u32)> {
+pub(crate) fn running(layout: &Layout) -> Vec<(ChildId, u32)> {
     let own = std::process::id();
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
@@ -87,14 +87,14 @@ pub(crate) fn running(layout: &Layout) -> Vec<(Part, u32)> {
 
 /// Returns which of this cluster's processes `pid` is, if any, by matching its command line against `cairn serve ROLE
 /// --config DIR/conf/PART.toml`.
-fn part_of(layout: &Layout, pid: u32) -> Option<Part> {
+fn part_of(layout: &Layout, pid: u32) -> Option<ChildId> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let args: Vec<&str> = line
         .split(|byte| *byte == 0)
         .filter_map(|arg| std::str::from_utf8(arg).ok())
         .collect();
     let file = Path::new(args.iter().skip_while(|arg| **arg != "--config").nth(1)?);
-    let part: Part = file.file_stem()?.to_str()?.parse().ok()?;
+    let part: ChildId = file.file_stem()?.to_str()?.parse().ok()?;
     let is_ours = args.get(1..3) == Some(&["serve", part.command()])
         && file.file_name() == layout.part_config(part).file_name()
         // Compare canonical paths, since the same directory may be reached by different paths.
@@ -111,7 +111,7 @@ pub(crate) fn send(pid: u32, signal: Signal) {
 
 /// Stops the processes left running by an earlier `cairn dev`, with SIGTERM and then SIGKILL. Returns the processes
 /// that were found.
-pub(crate) fn stop_leftovers(layout: &Layout) -> Result<Vec<(Part, u32)>, Failure> {
+pub(crate) fn stop_leftovers(layout: &Layout) -> Result<Vec<(ChildId, u32)>, Failure> {
     let found = running(layout);
     for (_, pid) in &found {
         send(*pid, Signal::TERM);
@@ -121,9 +121,9 @@ pub(crate) fn stop_leftovers(layout: &Layout) -> Result<Vec<(Part, u32)>, Failur
             send(pid, Signal::KILL);
         }
         if !wait_until_gone(layout, KILL_BOUND) {
-            let (part, pid) = running(layout).into_iter().next().unwrap_or((Part::Export, 0));
+            let (part, pid) = running(layout).into_iter().next().unwrap_or((ChildId::Export, 0));
             return Err(Failure::new(
-                Kind::Occupied,
+                FailureKind::Occupied,
                 format!("{part} of an earlier start (process {pid}) can't be killed"),
             )
             .hint("It may hang in the kernel: look at its disk, and start again."));
@@ -158,9 +158,9 @@ mod tests {
         layout.create().unwrap();
         let lock = DirLock::acquire(&layout).unwrap();
         let failure = DirLock::acquire(&layout).unwrap_err();
-        assert_eq!(failure.kind, Kind::Occupied);
+        assert_eq!(failure.kind, FailureKind::Occupied);
         let own = format!("(process {})", std::process::id());
-        assert!(failure.what.contains(&own), "{failure}");
+        assert!(failure.message.contains(&own), "{failure}");
         drop(lock);
         // A process that another test starts at this moment holds the file too, until it runs its program.
         let end = Instant::now() + Duration::from_secs(10);
@@ -187,14 +187,14 @@ mod tests {
         layout.create().unwrap();
         // The script waits for input without another process: that would look the same for a moment.
         fs::write(layout.dir().join("serve"), "read line\n").unwrap();
-        let mut ours = stand_in(&layout, "node", &layout.part_config(Part::Node(2)));
+        let mut ours = stand_in(&layout, "node", &layout.part_config(ChildId::Node(2)));
         let mut other = stand_in(&layout, "node", Path::new("/elsewhere/conf/node-2.toml"));
-        let mut role = stand_in(&layout, "meta", &layout.part_config(Part::Node(2)));
+        let mut role = stand_in(&layout, "meta", &layout.part_config(ChildId::Node(2)));
         let end = Instant::now() + Duration::from_secs(10);
         while running(&layout).is_empty() && Instant::now() < end {
             std::thread::sleep(LOOK_INTERVAL);
         }
-        assert_eq!(running(&layout), [(Part::Node(2), ours.id())]);
+        assert_eq!(running(&layout), [(ChildId::Node(2), ours.id())]);
         // Whoever is stopped is waited for here, as the one that started it would.
         let pid = ours.id();
         let waiter = std::thread::spawn(move || {
@@ -202,7 +202,7 @@ mod tests {
             let _input = ours.stdin.take();
             ours.wait()
         });
-        assert_eq!(stop_leftovers(&layout).unwrap(), [(Part::Node(2), pid)]);
+        assert_eq!(stop_leftovers(&layout).unwrap(), [(ChildId::Node(2), pid)]);
         assert!(!waiter.join().unwrap().unwrap().success());
         for child in [&mut other, &mut role] {
             assert!(

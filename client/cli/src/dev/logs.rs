@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::layout::{Layout, Part};
+use super::layout::{ChildId, Layout};
 use crate::limits::{LOG_TAIL_BYTES, LOG_TAIL_LINES};
 
 /// Maximum number of bytes read from one log file per poll. The remainder is read by later polls.
@@ -29,19 +29,19 @@ pub(crate) fn tail(path: &Path) -> String {
 
 /// Follows the log files of the child processes, like `tail -f`.
 #[derive(Debug)]
-pub(crate) struct Follower {
-    logs: Vec<(Part, PathBuf, u64)>,
+pub(crate) struct LogFollower {
+    logs: Vec<(ChildId, PathBuf, u64)>,
 }
 
-impl Follower {
+impl LogFollower {
     /// Starts following the log files of `parts` at their current ends.
-    pub(crate) fn new(layout: &Layout, parts: &[Part]) -> Follower {
-        let log = |part: &Part| {
+    pub(crate) fn new(layout: &Layout, parts: &[ChildId]) -> LogFollower {
+        let log = |part: &ChildId| {
             let path = layout.log(*part);
             let length = std::fs::metadata(&path).map_or(0, |metadata| metadata.len());
             (*part, path, length)
         };
-        Follower {
+        LogFollower {
             logs: parts.iter().map(log).collect(),
         }
     }
@@ -52,15 +52,15 @@ impl Follower {
         for (part, path, offset) in &mut self.logs {
             // A log that can't be read now may be readable later.
             let Ok(bytes) = read_from(path, offset) else { continue };
-            let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+            let complete = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
             // A line longer than `READ_BYTES_MAX` is printed in pieces.
-            let whole = if bytes.len() as u64 == READ_BYTES_MAX && whole == 0 {
+            let complete = if bytes.len() as u64 == READ_BYTES_MAX && complete == 0 {
                 bytes.len()
             } else {
-                whole
+                complete
             };
-            *offset += whole as u64;
-            for line in String::from_utf8_lossy(&bytes[..whole]).lines() {
+            *offset += complete as u64;
+            for line in String::from_utf8_lossy(&bytes[..complete]).lines() {
                 text.push_str(&format!("{part} | {line}\n"));
             }
         }
@@ -87,18 +87,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whole_lines_are_shown_once_with_the_name_of_their_part() {
+    fn complete_lines_are_shown_once_with_their_process_name() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
-        let log = layout.log(Part::Meta(1));
+        let log = layout.log(ChildId::Meta(1));
         fs::write(&log, "old\n").unwrap();
-        let mut follower = Follower::new(&layout, &[Part::Meta(1), Part::Export]);
+        let mut follower = LogFollower::new(&layout, &[ChildId::Meta(1), ChildId::Export]);
         assert_eq!(follower.read(), "");
         fs::write(&log, "old\nnew\nhal").unwrap();
         assert_eq!(follower.read(), "meta-1 | new\n");
         fs::write(&log, "old\nnew\nhalf\n").unwrap();
-        fs::write(layout.log(Part::Export), "x\n").unwrap();
+        fs::write(layout.log(ChildId::Export), "x\n").unwrap();
         assert_eq!(follower.read(), "meta-1 | half\nexport | x\n");
         fs::write(&log, "a\n").unwrap();
         assert_eq!(

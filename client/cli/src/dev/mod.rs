@@ -3,22 +3,22 @@
 //!
 //! Stdout carries only the lines that scripts rely on (`ready …`, `cluster ready`). Everything else goes to stderr.
 //!
-//! Suggested reading order: `layout` (directory structure), `memory` (ports kept across restarts), `lock` (one instance
-//! per directory), `parts` (child processes), `ready` and `probe` (waiting until volumes are usable), `logs`, `grow`
+//! Suggested reading order: `layout` (directory structure), `state` (ports kept across restarts), `lock` (one instance
+//! per directory), `children` (child processes), `ready` and `probe` (waiting until volumes are usable), `logs`, `grow`
 //! (adding nodes at run time).
 
 pub(crate) mod args;
+mod children;
 mod credentials;
 mod grow;
 mod layout;
 mod lock;
 mod logs;
-mod memory;
-mod parts;
 mod probe;
 mod ready;
 mod recover;
 mod sockets;
+mod state;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -26,15 +26,15 @@ use std::time::{Duration, Instant};
 
 use cairn_api::MetaClient;
 use cairn_cli::config::Config;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
-use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, of_host};
-use layout::{Layout, Part};
-use memory::Memory;
-use parts::{Ended, Parts, Wishes, write_configs};
-use ready::{Progress, Start};
+use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, host_memory};
+use children::{ChildExit, ChildProcesses, ChildSettings, write_configs};
+use layout::{ChildId, Layout};
+use ready::{Progress, Startup};
 use sockets::Sockets;
+use state::DevState;
 use tokio::task::JoinHandle;
 
 use crate::args::Global;
@@ -55,10 +55,10 @@ const DEVICE_SIZE: ByteSize = ByteSize(8 << 30);
 /// Name of the development cluster's backup store, which is a local directory.
 const STORE: &str = "local";
 
-/// Prints a formatted status message to stderr, prefixed with `cairn dev:`.
+/// Prints a formatted status message to stderr, prefixed with the name of the command.
 macro_rules! say {
-    ($($words:tt)*) => {
-        $crate::output::say(format_args!("cairn dev: {}", format_args!($($words)*)))
+    ($($arguments:tt)*) => {
+        $crate::output::print_stderr(format_args!("cairn dev: {}", format_args!($($arguments)*)))
     };
 }
 use say;
@@ -75,11 +75,11 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     let layout = Layout::new(args.dir.as_deref())?;
     if !layout.state().exists() {
         // Validate `--memory` before creating anything, so that a rejected start leaves no directory behind.
-        node_memory(args.memory, of_host(), args.nodes.unwrap_or(COUNTS.1))?;
+        node_memory(args.memory, host_memory(), args.nodes.unwrap_or(COUNTS.1))?;
     }
     layout.create()?;
     let _lock = match lock::DirLock::acquire(&layout) {
-        Err(failure) if failure.kind == Kind::Occupied => return grow::request(&layout, args, failure),
+        Err(failure) if failure.kind == FailureKind::Occupied => return grow::request(&layout, args, failure),
         lock => lock?,
     };
     grow::withdraw(&layout);
@@ -91,13 +91,13 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
             .collect();
         say!("stopped what an earlier start had left running: {}", names.join(", "));
     }
-    layout.open_way_to_socket(socket_access(&args.socket)?)?;
-    let mut memory = Memory::load(&layout.state())?;
+    layout.grant_socket_access(socket_access(&args.socket)?)?;
+    let mut memory = DevState::load(&layout.state())?;
     let (metas, nodes) = counts(&memory, args)?;
     for part in memory.assign(metas, nodes)? {
         say!("a port of {part} was taken by another process: it has another one now");
     }
-    let node_memory = node_memory(args.memory, of_host(), memory.counts().1)?;
+    let node_memory = node_memory(args.memory, host_memory(), memory.counts().1)?;
     memory.store(&layout.state())?;
     let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
     if memory.was_ready() && args.device_size.is_some() {
@@ -109,7 +109,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     if !memory.was_ready() && !kek.exists() {
         crate::commands::key::create(&kek)?;
     }
-    let wishes = Wishes {
+    let settings = ChildSettings {
         device_size: args.device_size.unwrap_or(DEVICE_SIZE),
         node_memory,
         nbd_tcp: args.nbd_tcp,
@@ -118,24 +118,24 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         export_threads: args.export_threads.map(usize::from),
         log: global.log.clone(),
     };
-    write_configs(&layout, &memory, &memory.parts(), &wishes)?;
-    Parts::forget(&layout, &memory.parts());
+    write_configs(&layout, &memory, &memory.parts(), &settings)?;
+    ChildProcesses::remove_pid_files(&layout, &memory.parts());
     // Everything runs on this thread, because the child processes are killed when the thread that spawned them exits.
     block_on(async {
         let signals = StopSignals::listen()?;
         if !memory.was_ready() {
             create_store(&layout).await?;
         }
-        let parts = Parts::new(&layout)?;
+        let parts = ChildProcesses::new(&layout)?;
         let mut cluster = Cluster {
             layout: &layout,
-            memory: &mut memory,
+            state: &mut memory,
             args,
-            wishes,
+            settings,
             meta,
             signals,
             parts,
-            pauses: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
             restarts: Vec::new(),
         };
         let result = cluster.run().await;
@@ -158,7 +158,7 @@ async fn create_store(layout: &Layout) -> Result<(), Failure> {
         .await
         .map_err(Failure::from)
     {
-        Err(failure) if failure.kind != Kind::Exists => Err(failure),
+        Err(failure) if failure.kind != FailureKind::Exists => Err(failure),
         _ => Ok(()),
     }
 }
@@ -187,7 +187,7 @@ fn node_memory(requested: Option<ByteSize>, host: Option<ByteSize>, nodes: u32) 
 
 /// Returns the number of metadata servers and of storage nodes to run. An existing cluster can gain nodes, but cannot
 /// lose nodes or change its number of metadata servers.
-fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
+fn counts(memory: &DevState, args: &Dev) -> Result<(u32, u32), Failure> {
     if memory.is_empty() {
         return Ok((args.metas.unwrap_or(COUNTS.0), args.nodes.unwrap_or(COUNTS.1)));
     }
@@ -215,23 +215,23 @@ fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
 /// stops them.
 struct Cluster<'a> {
     layout: &'a Layout,
-    memory: &'a mut Memory,
+    state: &'a mut DevState,
     args: &'a Dev,
-    wishes: Wishes,
+    settings: ChildSettings,
     meta: MetaClient,
     signals: StopSignals,
-    parts: Parts,
+    parts: ChildProcesses,
     /// Backoff delay to apply before each process's next restart, with `--supervise`.
-    pauses: BTreeMap<Part, Duration>,
+    backoffs: BTreeMap<ChildId, Duration>,
     /// Pending restarts: the time at which each exited process is due to be started again.
-    restarts: Vec<(Instant, Part)>,
+    restarts: Vec<(Instant, ChildId)>,
 }
 
 impl Cluster<'_> {
     /// Starts all processes, waits until the cluster is ready, and then supervises them until a stop signal arrives.
     async fn run(&mut self) -> Result<(), Failure> {
-        let parts = self.memory.parts();
-        let (metas, nodes) = self.memory.counts();
+        let parts = self.state.parts();
+        let (metas, nodes) = self.state.counts();
         say!(
             "starting {} and {} in {}",
             count(metas.into(), "metadata server"),
@@ -251,8 +251,8 @@ impl Cluster<'_> {
         let Some(volumes) = self.start().await? else {
             return Ok(());
         };
-        self.memory.set_ready();
-        self.memory.store(&self.layout.state())?;
+        self.state.set_ready();
+        self.state.store(&self.layout.state())?;
         let mut sockets = Sockets::new(self.layout, self.meta.clone());
         sockets.attach_all(volumes.iter().map(String::as_str)).await;
         let operator = self.layout.credential(credentials::OPERATOR);
@@ -270,7 +270,7 @@ impl Cluster<'_> {
                     say!("{signal} received, stopping");
                     break;
                 }
-                ended = self.parts.next_end() => self.mourn(&ended, None)?,
+                ended = self.parts.next_exit() => self.handle_exit(&ended, None)?,
                 () = next_restart(&self.restarts) => self.restart()?,
             }
         }
@@ -285,12 +285,12 @@ impl Cluster<'_> {
     async fn start(&mut self) -> Result<Option<Vec<String>>, Failure> {
         let progress = Progress::default();
         let layout = self.layout;
-        let start = Start {
+        let start = Startup {
             layout,
             meta: self.meta.clone(),
-            metas: self.memory.counts().0,
-            nodes: self.memory.counts().1,
-            is_new: !self.memory.was_ready(),
+            metas: self.state.counts().0,
+            nodes: self.state.counts().1,
+            is_new: !self.state.was_ready(),
             is_recovered: self.args.recover,
             volumes: &self.args.volumes,
             rebuild_after: self.args.rebuild_after,
@@ -300,7 +300,7 @@ impl Cluster<'_> {
         let up = start.bring_up();
         let bound = tokio::time::sleep(START_BOUND);
         let mut timeout = tokio::time::interval_at(tokio::time::Instant::now() + TIMEOUT_INTERVAL, TIMEOUT_INTERVAL);
-        let behind = recover::found_behind(self.meta.clone());
+        let behind = recover::detect_stale_metadata(self.meta.clone());
         tokio::pin!(up, bound, behind);
         let mut said = String::new();
         let mut gave_up = false;
@@ -308,7 +308,7 @@ impl Cluster<'_> {
             tokio::select! {
                 volumes = &mut up => return volumes.map(Some),
                 failure = &mut behind => return Err(failure),
-                ended = self.parts.next_end() => self.mourn(&ended, Some(&progress))?,
+                ended = self.parts.next_exit() => self.handle_exit(&ended, Some(&progress))?,
                 () = next_restart(&self.restarts) => self.restart()?,
                 signal = self.signals.next() => {
                     say!("{signal} received before the cluster was ready, stopping");
@@ -326,7 +326,7 @@ impl Cluster<'_> {
                     let missing = format!("{}{}", progress.waiting_for(), progress.losses());
                     let bound = START_BOUND.as_secs();
                     let logs = layout.dir().join("log");
-                    if !self.memory.was_ready() {
+                    if !self.state.was_ready() {
                         let what = format!("the cluster is not ready after {bound} s: it waits for {missing}");
                         return Err(Failure::failed(what).hint(format!("The logs in {} may tell why.", logs.display())));
                     }
@@ -345,14 +345,14 @@ impl Cluster<'_> {
     /// Handles the unexpected exit of a child process: schedules a restart with `--supervise`, otherwise prints how to
     /// restart it. `progress` is `Some` during startup, where an exit that keeps the cluster from becoming ready is an
     /// error.
-    fn mourn(&mut self, ended: &Ended, progress: Option<&Progress>) -> Result<(), Failure> {
+    fn handle_exit(&mut self, ended: &ChildExit, progress: Option<&Progress>) -> Result<(), Failure> {
         let part = ended.part;
-        say!("{part} (process {}) {}", ended.pid, ended.how());
+        say!("{part} (process {}) {}", ended.pid, ended.describe());
         if self.args.supervise {
             let (first, longest) = RESTART_PAUSES;
             let calm = ended.since.elapsed() >= RESTART_CALM;
-            let pause = self.pauses.get(&part).copied().filter(|_| !calm).unwrap_or(first);
-            self.pauses.insert(part, (pause * 2).min(longest));
+            let pause = self.backoffs.get(&part).copied().filter(|_| !calm).unwrap_or(first);
+            self.backoffs.insert(part, (pause * 2).min(longest));
             self.restarts.push((Instant::now() + pause, part));
             return Ok(());
         }
@@ -360,14 +360,17 @@ impl Cluster<'_> {
             let log = self.layout.log(part);
             let tail = logs::tail(&log);
             let tail = tail.trim_end();
-            progress.without(part);
-            let (metas, nodes) = self.memory.counts();
-            let hopeless = !self.memory.was_ready()
-                || part == Part::Export
+            progress.mark_dead(part);
+            let (metas, nodes) = self.state.counts();
+            let hopeless = !self.state.was_ready()
+                || part == ChildId::Export
                 || progress.dead("meta") * 2 > metas
                 || progress.dead("node") * 2 > nodes;
             if hopeless {
-                let what = format!("{part} {} during the start; its log ends with\n{tail}", ended.how());
+                let what = format!(
+                    "{part} {} during the start; its log ends with\n{tail}",
+                    ended.describe()
+                );
                 return Err(Failure::failed(what).hint(format!("All of it is in {}.", log.display())));
             }
             say!("its log ends with\n{tail}");
@@ -378,7 +381,7 @@ impl Cluster<'_> {
 
     fn restart(&mut self) -> Result<(), Failure> {
         let now = Instant::now();
-        let due: Vec<Part> = self
+        let due: Vec<ChildId> = self
             .restarts
             .iter()
             .filter(|(at, _)| *at <= now)
@@ -452,7 +455,7 @@ impl Cluster<'_> {
                 Vec::new()
             }
         };
-        Parts::forget(self.layout, &self.memory.parts());
+        ChildProcesses::remove_pid_files(self.layout, &self.state.parts());
         if let Some(dir) = self.layout.separate_socket_dir() {
             // The next start replaces any socket that stays behind.
             let _ = std::fs::remove_dir_all(dir);
@@ -460,9 +463,9 @@ impl Cluster<'_> {
         if killed.is_empty() {
             return Ok(());
         }
-        let names: Vec<String> = killed.iter().map(Part::to_string).collect();
+        let names: Vec<String> = killed.iter().map(ChildId::to_string).collect();
         Err(Failure::new(
-            Kind::Failed,
+            FailureKind::Failed,
             format!("had to kill {}, which did not stop in time", names.join(", ")),
         )
         .hint("Nothing that was written is lost by that; the log may tell what held it up."))
@@ -470,8 +473,8 @@ impl Cluster<'_> {
 }
 
 /// Spawns a task that copies new lines from the log files of `parts` to stderr.
-fn follow(layout: &Layout, parts: &[Part]) -> JoinHandle<()> {
-    let mut follower = logs::Follower::new(layout, parts);
+fn follow(layout: &Layout, parts: &[ChildId]) -> JoinHandle<()> {
+    let mut follower = logs::LogFollower::new(layout, parts);
     tokio::spawn(async move {
         loop {
             let text = follower.read();
@@ -483,7 +486,7 @@ fn follow(layout: &Layout, parts: &[Part]) -> JoinHandle<()> {
 }
 
 /// Sleeps until the earliest of `restarts` is due. Never completes if `restarts` is empty.
-async fn next_restart(restarts: &[(Instant, Part)]) {
+async fn next_restart(restarts: &[(Instant, ChildId)]) {
     match restarts.iter().map(|(at, _)| *at).min() {
         Some(at) => tokio::time::sleep_until(at.into()).await,
         None => std::future::pending().await,

@@ -21,7 +21,7 @@ const COMMAND_DISCONNECT: u16 = 2;
 /// Size of the test read: the first sector, which every volume has.
 const READ_BYTES: u32 = 512;
 /// Maximum accepted payload size of an option reply during the NBD handshake, in bytes.
-const ANSWER_BYTES_MAX: u32 = 64 << 10;
+const REPLY_BYTES_MAX: u32 = 64 << 10;
 
 /// Reason why the test read of a volume over NBD failed.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl fmt::Display for ProbeError {
         match self {
             ProbeError::Io(error) => write!(f, "the export does not answer: {error}"),
             ProbeError::Protocol(what) => write!(f, "what answers on the socket does not speak NBD: {what}"),
-            ProbeError::Refused(words) => write!(f, "the export refuses it: {words}"),
+            ProbeError::Refused(message) => write!(f, "the export refuses it: {message}"),
             ProbeError::Read(errno) => write!(f, "reading its first block fails with error {errno}"),
         }
     }
@@ -101,15 +101,15 @@ async fn choose(stream: &mut UnixStream, volume: &str) -> Result<(), ProbeError>
         let _option = stream.read_u32().await?;
         let reply = stream.read_u32().await?;
         let length = stream.read_u32().await?;
-        if magic != OPTION_REPLY_MAGIC || length > ANSWER_BYTES_MAX {
+        if magic != OPTION_REPLY_MAGIC || length > REPLY_BYTES_MAX {
             return Err(ProbeError::Protocol("its answer to the choice of a volume is none"));
         }
-        let mut words = vec![0; length as usize];
-        stream.read_exact(&mut words).await?;
+        let mut message = vec![0; length as usize];
+        stream.read_exact(&mut message).await?;
         match reply {
             REPLY_ACK => return Ok(()),
             error if error & REPLY_ERROR != 0 => {
-                return Err(ProbeError::Refused(String::from_utf8_lossy(&words).into_owned()));
+                return Err(ProbeError::Refused(String::from_utf8_lossy(&message).into_owned()));
             }
             // Ignore informational replies.
             _ => (),
@@ -133,7 +133,7 @@ mod tests {
             while let Some(action) = handshake.poll_action() {
                 match action {
                     HandshakeAction::Send(bytes) => stream.write_all(&bytes).await.unwrap(),
-                    HandshakeAction::Describe(name) => handshake.description(match name.as_str() {
+                    HandshakeAction::Describe(name) => handshake.supply_description(match name.as_str() {
                         "demo" => Ok(ExportInfo {
                             size: 1 << 30,
                             read_only: false,
@@ -170,12 +170,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_volume_that_answers_is_told_from_one_that_does_not() {
+    async fn probe_distinguishes_responsive_from_unresponsive_volumes() {
         probe("demo", 0).await.unwrap();
         assert!(matches!(probe("demo", 5).await, Err(ProbeError::Read(5))));
         let refused = probe("none", 0).await.unwrap_err();
         assert!(
-            matches!(&refused, ProbeError::Refused(words) if words.contains("no such volume")),
+            matches!(&refused, ProbeError::Refused(message) if message.contains("no such volume")),
             "{refused}"
         );
         let missing = read_first_block(Path::new("/nowhere/s"), "demo").await.unwrap_err();

@@ -11,12 +11,12 @@ use std::time::Instant;
 
 use cairn_api::{ClientError, Code, MetaClient, admin};
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::layout::{Layout, Part};
+use super::layout::{ChildId, Layout};
 use super::probe::{ProbeError, read_first_block};
 use super::say;
 use crate::dev::args::VolumeSpec;
@@ -33,7 +33,7 @@ const COPIES: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     waiting_for: RefCell<String>,
-    dead: RefCell<BTreeSet<Part>>,
+    dead: RefCell<BTreeSet<ChildId>>,
 }
 
 impl Progress {
@@ -43,7 +43,7 @@ impl Progress {
     }
 
     /// Records that the process `part` has died and will not be restarted, so that startup stops waiting for it.
-    pub(crate) fn without(&self, part: Part) {
+    pub(crate) fn mark_dead(&self, part: ChildId) {
         self.dead.borrow_mut().insert(part);
     }
 
@@ -53,7 +53,7 @@ impl Progress {
 
     /// Returns a message suffix that lists the dead processes, or an empty string if there are none.
     pub(crate) fn losses(&self) -> String {
-        let names: Vec<String> = self.dead.borrow().iter().map(Part::to_string).collect();
+        let names: Vec<String> = self.dead.borrow().iter().map(ChildId::to_string).collect();
         match names.len() {
             0 => String::new(),
             1 => format!(" ({} does not run)", names[0]),
@@ -70,14 +70,14 @@ impl Progress {
             .count() as u32
     }
 
-    fn is_dead(&self, part: Part) -> bool {
+    fn is_dead(&self, part: ChildId) -> bool {
         self.dead.borrow().contains(&part)
     }
 }
 
 /// Parameters for bringing a development cluster up to the point where its volumes are usable.
 #[derive(Debug)]
-pub(crate) struct Start<'a> {
+pub(crate) struct Startup<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) meta: MetaClient,
     pub(crate) metas: u32,
@@ -92,7 +92,7 @@ pub(crate) struct Start<'a> {
     pub(crate) began: Instant,
 }
 
-impl Start<'_> {
+impl Startup<'_> {
     /// Waits until every volume is usable and returns the volume names. Has no timeout; the caller must apply one.
     pub(crate) async fn bring_up(&self) -> Result<Vec<String>, Failure> {
         self.wait_for_leader().await;
@@ -104,7 +104,7 @@ impl Start<'_> {
             ..Default::default()
         });
         let change = || self.meta.change_settings(admin::ChangeSettingsRequest { settings });
-        self.persist("change the settings", change, |_| ()).await?;
+        self.retry_transient("change the settings", change, |_| ()).await?;
         super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;
         let made = missing.iter().map(|spec| spec.name.clone());
@@ -123,7 +123,7 @@ impl Start<'_> {
         {
             say!(
                 "the mover does not answer: {} may tell why",
-                self.layout.log(Part::Mover).display()
+                self.layout.log(ChildId::Mover).display()
             );
         }
         Ok(ready)
@@ -131,7 +131,7 @@ impl Start<'_> {
 
     async fn wait_for_mover(&self) {
         self.progress.wait_for("the mover");
-        while !self.progress.is_dead(Part::Mover) {
+        while !self.progress.is_dead(ChildId::Mover) {
             match self.meta.list_stores(admin::ListStoresRequest {}).await {
                 Ok(all) if all.stores.iter().any(|store| !store.movers.is_empty()) => return,
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
@@ -175,13 +175,13 @@ impl Start<'_> {
 
     async fn wait_for_nodes(&self) -> Result<(), Failure> {
         self.progress.wait_for("the storage nodes to register");
-        let tell = |error: &ClientError| {
+        let report = |error: &ClientError| {
             let what = format!("the storage nodes to register: {error}");
             self.progress.wait_for(what);
         };
         loop {
             let alive: Vec<String> = self
-                .persist("list the nodes", || self.meta.all_nodes(), tell)
+                .retry_transient("list the nodes", || self.meta.all_nodes(), report)
                 .await?
                 .nodes
                 .into_iter()
@@ -194,14 +194,18 @@ impl Start<'_> {
                 })
                 .map(|node| node.name)
                 .collect();
-            let is_missing = |part: &Part| !alive.contains(&part.to_string()) && !self.progress.is_dead(*part);
+            let is_missing = |part: &ChildId| !alive.contains(&part.to_string()) && !self.progress.is_dead(*part);
             let missing: Vec<String> = (1..=self.nodes)
-                .map(Part::Node)
+                .map(ChildId::Node)
                 .filter(is_missing)
                 .map(|part| part.to_string())
                 .collect();
             if missing.is_empty() {
-                say!("{} up ({})", are(alive.len(), "storage node"), self.elapsed());
+                say!(
+                    "{} up ({})",
+                    count_with_verb(alive.len(), "storage node"),
+                    self.elapsed()
+                );
                 return Ok(());
             }
             self.progress.wait_for(format!("{} to register", missing.join(", ")));
@@ -212,9 +216,9 @@ impl Start<'_> {
     /// Returns the names of the existing volumes, and the requested volumes that do not exist yet.
     async fn look_for_volumes(&self) -> Result<(BTreeSet<String>, Vec<VolumeSpec>), Failure> {
         self.progress.wait_for("the list of volumes");
-        let tell = |error: &ClientError| self.progress.wait_for(format!("the list of volumes: {error}"));
+        let report = |error: &ClientError| self.progress.wait_for(format!("the list of volumes: {error}"));
         let existing = self
-            .persist("list volumes", || self.meta.all_volumes(), tell)
+            .retry_transient("list volumes", || self.meta.all_volumes(), report)
             .await?
             .volumes;
         let mut wanted = self.volumes.to_vec();
@@ -256,13 +260,13 @@ impl Start<'_> {
         let copies = COPIES.min(self.nodes);
         let request = cairn_ops::volumes::create_request(&spec.name, spec.size, copies);
         let doing = format!("create volume `{}`", spec.name);
-        let tell = |error: &ClientError| note(&volumes.last_error, &spec.name, error);
+        let report = |error: &ClientError| note(&volumes.last_error, &spec.name, error);
         match self
-            .persist(&doing, || self.meta.create_volume(request.clone()), tell)
+            .retry_transient(&doing, || self.meta.create_volume(request.clone()), report)
             .await
         {
             // An earlier attempt created the volume, but its response was lost.
-            Err(failure) if failure.kind == Kind::Exists => (),
+            Err(failure) if failure.kind == FailureKind::Exists => (),
             other => drop(other?),
         }
         say!(
@@ -278,15 +282,20 @@ impl Start<'_> {
         Ok(())
     }
 
-    /// Retries `call` for as long as it fails with a transient error, reporting each such error to `tell`. Any other
+    /// Retries `call` for as long as it fails with a transient error, reporting each such error to `report`. Any other
     /// error is returned.
-    async fn persist<T, F>(&self, doing: &str, call: impl Fn() -> F, tell: impl Fn(&ClientError)) -> Result<T, Failure>
+    async fn retry_transient<T, F>(
+        &self,
+        doing: &str,
+        call: impl Fn() -> F,
+        report: impl Fn(&ClientError),
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, ClientError>>,
     {
         loop {
             let error = match call().await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             let passes = matches!(
@@ -301,7 +310,7 @@ impl Start<'_> {
             if !passes {
                 return Err(Failure::of_meta(doing, &self.meta.endpoints(), &error));
             }
-            tell(&error);
+            report(&error);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -322,7 +331,7 @@ impl Start<'_> {
                 // An error means that the volume could not be created, which aborts startup anyway.
                 let _ = existing.wait_for(|existing| existing.contains(&volume)).await;
                 let _permit = permits.acquire().await;
-                let exists = until_it_answers(&socket, &meta, &volume, &last_error).await;
+                let exists = wait_until_readable(&socket, &meta, &volume, &last_error).await;
                 (volume, exists)
             });
         }
@@ -370,12 +379,12 @@ fn note(last_error: &Mutex<String>, volume: &str, error: &dyn Display) {
 
 /// Retries a test read of `volume` until it succeeds, then returns true. Returns false if the volume was deleted or its
 /// encryption key is unavailable.
-async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_error: &Mutex<String>) -> bool {
+async fn wait_until_readable(socket: &Path, meta: &MetaClient, volume: &str, last_error: &Mutex<String>) -> bool {
     while let Err(error) = read_first_block(socket, volume).await {
         note(last_error, volume, &error);
-        if let ProbeError::Refused(words) = &error {
-            if words.ends_with(&format!("({})", Code::KeyUnavailable.as_str())) {
-                say!("{words}");
+        if let ProbeError::Refused(message) = &error {
+            if message.ends_with(&format!("({})", Code::KeyUnavailable.as_str())) {
+                say!("{message}");
                 return false;
             }
             let look = meta
@@ -391,7 +400,7 @@ async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_e
 }
 
 /// Formats a count with its noun and verb, such as `1 node is` or `2 nodes are`.
-fn are(number: usize, one: &str) -> String {
+fn count_with_verb(number: usize, one: &str) -> String {
     format!(
         "{} {}",
         count(number as u64, one),

@@ -4,28 +4,28 @@ use std::fs;
 
 use cairn_api::{Code, MetaClient, admin};
 use cairn_meta::Bootstrap;
-use cairn_meta::backup::Backup;
-use cairn_ops::{Failure, Kind};
+use cairn_meta::metadata_backup::Backup;
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::Credential;
 
 use super::credentials::{OPERATOR, PRINCIPALS};
-use super::layout::{Layout, Part};
-use super::memory::Memory;
+use super::layout::{ChildId, Layout};
 use super::ready::Progress;
 use super::say;
+use super::state::DevState;
 use crate::limits::RECOVERY_POLL_INTERVAL;
 use crate::output::count;
 use crate::serve::meta::failure;
 
 /// Starts metadata recovery by creating a new data directory for `meta-1`. The old metadata directories are moved to
 /// `before-recovery-*`.
-pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
+pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     let operator = Credential::load(layout.credential(OPERATOR))?;
     let key = operator.cluster_key.clone();
-    let key = key.ok_or_else(|| Failure::new(Kind::Denied, "operator.cairn does not hold the cluster key"))?;
-    let old: Vec<Part> = (1..=memory.counts().0)
-        .map(Part::Meta)
+    let key = key.ok_or_else(|| Failure::new(FailureKind::Denied, "operator.cairn does not hold the cluster key"))?;
+    let old: Vec<ChildId> = (1..=memory.counts().0)
+        .map(ChildId::Meta)
         .filter(|part| layout.data(*part).exists())
         .collect();
     let mut survivors = Vec::new();
@@ -63,17 +63,17 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
         moved.map_err(|error| Failure::unwritable(&aside, &error))?;
         say!("moved the old {part} to {}", aside.display());
     }
-    bootstrap.store(&layout.data(Part::Meta(1))).map_err(failure)
+    bootstrap.store(&layout.data(ChildId::Meta(1))).map_err(failure)
 }
 
 /// Polls the cluster status and completes only if the metadata turns out to be an outdated copy. Returns that problem
 /// as a failure.
-pub(super) async fn found_behind(meta: MetaClient) -> Failure {
+pub(super) async fn detect_stale_metadata(meta: MetaClient) -> Failure {
     loop {
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
         let mut problems = meta.status().await.into_iter().flat_map(|status| status.problems);
         if let Some(problem) = problems.find(|problem| problem.code == Code::MetadataBehind.as_str()) {
-            return Failure::new(Kind::Refused, problem.message);
+            return Failure::new(FailureKind::Refused, problem.message);
         }
     }
 }

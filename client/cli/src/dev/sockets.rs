@@ -21,7 +21,7 @@ pub(super) struct Sockets<'a> {
     meta: MetaClient,
     /// Maps each requested socket name to the id of the volume that last had this name. `None` until the name has
     /// appeared in a volume listing.
-    asked: BTreeMap<String, Option<u64>>,
+    requested: BTreeMap<String, Option<u64>>,
 }
 
 impl Sockets<'_> {
@@ -30,7 +30,7 @@ impl Sockets<'_> {
             dir: layout.socket_dir(),
             credential: layout.credential(OPERATOR),
             meta,
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
         }
     }
 
@@ -38,7 +38,7 @@ impl Sockets<'_> {
     /// to the next call.
     pub(super) async fn attach_all(&mut self, names: impl Iterator<Item = &str>) {
         for name in names {
-            if self.asked.contains_key(name) {
+            if self.requested.contains_key(name) {
                 continue;
             }
             match attach(self.dir, name).await {
@@ -46,7 +46,7 @@ impl Sockets<'_> {
                 Err(AttachError::NoExport(_)) => return,
                 Err(error) => say!("volume {name} is served over NBD only: {error}"),
             }
-            self.asked.insert(name.to_string(), None);
+            self.requested.insert(name.to_string(), None);
         }
     }
 
@@ -58,16 +58,16 @@ impl Sockets<'_> {
             let volumes = self.meta.all_volumes().await.map(|all| all.volumes);
             let pause = (began.elapsed() * SOCKETS_PAUSE_FACTOR).clamp(SOCKETS_PAUSE.0, SOCKETS_PAUSE.1);
             // The cluster key may have been replaced.
-            if volumes.as_ref().is_err_and(|error| error.is_about_access())
+            if volumes.as_ref().is_err_and(|error| error.is_access_error())
                 && let Ok(file) = Credential::load(&self.credential)
-                && let Some(own) = file.self_made(Role::Operator)
+                && let Some(own) = file.self_issued(Role::Operator)
             {
                 self.meta.identity().replace(&own);
             }
             if let Ok(volumes) = volumes {
                 self.attach_all(volumes.iter().map(|volume| volume.name.as_str())).await;
                 for volume in &volumes {
-                    self.asked
+                    self.requested
                         .entry(volume.name.clone())
                         .and_modify(|id| *id = Some(volume.id));
                 }
@@ -80,12 +80,12 @@ impl Sockets<'_> {
 
     async fn detach_all_but(&mut self, existing: BTreeSet<u64>) {
         let gone = self
-            .asked
+            .requested
             .iter()
             .filter(|(_, id)| id.is_none_or(|id| !existing.contains(&id)));
         for name in gone.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             if let Ok(_) | Err(AttachError::NotAttached) = detach(self.dir, &name).await {
-                self.asked.remove(&name);
+                self.requested.remove(&name);
             }
         }
     }

@@ -12,7 +12,7 @@ use cairn_http::catalog;
 
 /// Words that the field does not use, or that Cairn has a better one for.
 #[rustfmt::skip]
-const OLD_WORDS: &[&str] = &[
+const BANNED_TERMS: &[&str] = &[
     "--copies", "copies_in", "copies_wanted", "three copies", "its copies", "the copies", "single-copy", "single_copy",
     "min_copies", "not whole", "below_quorum", "below-quorum", "silent", "alive", "not_known_yet", "not-known-yet",
     "holder", "holders", "given back", "mark", "marks", "--spread", "verification", "mended", "move_rate",
@@ -194,7 +194,7 @@ fn no_page_has_an_old_word() {
         let stands_alone = |(at, word): (usize, &str)| {
             !text[..at].ends_with(char::is_alphabetic) && !text[at + word.len()..].starts_with(char::is_alphabetic)
         };
-        let old = OLD_WORDS
+        let old = BANNED_TERMS
             .iter()
             .filter(|word| text.match_indices(**word).any(stands_alone));
         found.extend(old.map(|word| format!("{}: {word}", page.display())));

@@ -52,7 +52,7 @@ fn members<'a>(source: &'a str, head: &str) -> Vec<(&'a str, String)> {
     let mut comment = String::new();
     for line in body.lines().skip(1).map(str::trim).take_while(|line| *line != "}") {
         match line.strip_prefix("///") {
-            Some(words) => comment += &words.replace("[`", "`").replace("`]", "`"),
+            Some(text) => comment += &text.replace("[`", "`").replace("`]", "`"),
             None if line.starts_with("#[") => {}
             None => members.push((line.trim_end_matches(','), std::mem::take(&mut comment))),
         }
@@ -185,8 +185,8 @@ fn api() -> String {
             let file = $item.parent_file();
             let source = file.file_descriptor_proto().source_code_info.as_ref().unwrap();
             let location = source.location.iter().find(|it| it.path == $item.path());
-            let words = location.map_or("", |it| it.leading_comments()).trim();
-            words.replace("\n ", "\n")
+            let comment = location.map_or("", |it| it.leading_comments()).trim();
+            comment.replace("\n ", "\n")
         }};
     }
     let heading = |name: &str, comment: String| format!("\n### {name}\n\n{comment}").trim_end().to_string() + "\n";
@@ -282,7 +282,7 @@ fn roles() -> String {
         let scopes = [("yes", "other", false), ("t", "own", false), ("r", "other", true)];
         let widest = scopes
             .into_iter()
-            .find(|(_, tenant, repairs)| access.reaches(rpc, tenant, *repairs));
+            .find(|(_, tenant, repairs)| access.permits(rpc, tenant, *repairs));
         widest.map_or("", |(cell, ..)| cell).to_string()
     };
     // The last role is `guest`.

@@ -8,7 +8,7 @@ use cairn_api::MetaClient;
 use cairn_console::{SignIn, Tls};
 use cairn_http::TokenHash;
 use cairn_meta::state::access::{Access, Rpc};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::Role;
 use clap::Args;
@@ -58,7 +58,7 @@ pub(crate) struct TeamConsole {
     tls_key: PathBuf,
 }
 
-pub(crate) fn run_own(global: &Global, args: &Console) -> Result<(), Failure> {
+pub(crate) fn run_local(global: &Global, args: &Console) -> Result<(), Failure> {
     let found = context::credential(global, &context::command_config(global)?)?;
     let announce: fn(&str) = match global.json {
         true => |url| drop(output::print(&format!("{}\n", serde_json::json!({ "url": url })))),
@@ -119,8 +119,11 @@ async fn start(
     credential: PathBuf,
 ) -> Result<SocketAddr, Failure> {
     let occupied = |error: std::io::Error| {
-        Failure::new(Kind::Occupied, format!("can't serve the console on {address}: {error}"))
-            .hint("Choose another port, or end what uses it.")
+        Failure::new(
+            FailureKind::Occupied,
+            format!("can't serve the console on {address}: {error}"),
+        )
+        .hint("Choose another port, or end what uses it.")
     };
     let listener = TcpListener::bind(address).await.map_err(occupied)?;
     let bound = listener.local_addr().map_err(occupied)?;
@@ -162,9 +165,9 @@ mod tests {
 
     #[test]
     fn each_action_of_the_console_is_a_command_and_a_call() {
-        for (call, words) in cairn_console::examples() {
+        for (call, args) in cairn_console::examples() {
             assert!(Rpc::ALL.iter().any(|rpc| format!("{rpc:?}") == call), "{call}");
-            let line = ["cairn".to_string()].into_iter().chain(words);
+            let line = ["cairn".to_string()].into_iter().chain(args);
             crate::args::Cli::try_parse_from(line).unwrap_or_else(|error| panic!("{call}: {error}"));
         }
     }

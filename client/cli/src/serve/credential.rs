@@ -5,39 +5,41 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use cairn_api::MetaClient;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role, RootProgress};
 use tokio::sync::watch;
 
-use crate::context::Found;
+use crate::context::LoadedCredential;
 use crate::limits::CREDENTIAL_INTERVAL;
 
 /// Creates the metadata client of a storage node, export or mover. Fails if the credential has none of `roles`, or if
 /// it contains the cluster key: these processes parse input from other hosts, so that key must not be in their memory.
-pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
+pub(super) fn client(found: &LoadedCredential, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;
     let name = &found.credential.name;
     let path = found.path.display();
     let role = roles[0];
-    let flaw = if found.credential.cluster_key.is_some() && !crate::dev::owns(&found.path) {
+    let problem = if found.credential.cluster_key.is_some() && !crate::dev::owns(&found.path) {
         "has the cluster key".to_string()
     } else if roles.iter().any(|role| own.has(*role)) {
         return Ok(client);
     } else {
         format!("does not have role {role}")
     };
-    Err(
-        Failure::new(Kind::Denied, format!("`{name}` ({path}) {flaw} and may not {doing}")).hint(format!(
-            "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
-        )),
+    Err(Failure::new(
+        FailureKind::Denied,
+        format!("`{name}` ({path}) {problem} and may not {doing}"),
     )
+    .hint(format!(
+        "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
+    )))
 }
 
 /// Spawns a thread that periodically re-reads the credential file and switches `meta` to a rotated key.
-pub(super) fn follow(found: Found, meta: MetaClient, service: &'static str) {
-    let mut follower = Follower::new(found, meta);
+pub(super) fn follow(found: LoadedCredential, meta: MetaClient, service: &'static str) {
+    let mut follower = CredentialWatcher::new(found, meta);
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(CREDENTIAL_INTERVAL);
@@ -50,29 +52,29 @@ pub(super) fn follow(found: Found, meta: MetaClient, service: &'static str) {
 ///
 /// Relying on SIGHUP alone would allow this failure: 1. A node and an export share a file. 2. The operator rotates it
 /// and signals only the node. 3. An hour later the old key is revoked, and the export's guests get errors.
-pub(super) struct Follower {
+pub(super) struct CredentialWatcher {
     /// The credential as last read from its file.
-    found: Found,
+    loaded: LoadedCredential,
     client: MetaClient,
     /// Metadata server addresses that `client` had at the previous `step`, used to detect changes.
-    told: Vec<String>,
+    last_addresses: Vec<String>,
     /// Most recently logged warning, kept so that the same warning is not logged on every `step`.
-    complaint: Option<String>,
+    last_warning: Option<String>,
     progress: RootProgress,
     files: watch::Sender<Credential>,
 }
 
-impl Follower {
-    pub(super) fn new(found: Found, client: MetaClient) -> Follower {
+impl CredentialWatcher {
+    pub(super) fn new(found: LoadedCredential, client: MetaClient) -> CredentialWatcher {
         let progress = client.identity().file_progress();
         progress.set(found.credential.step());
-        Follower {
+        CredentialWatcher {
             progress,
             files: watch::Sender::new(found.credential.clone()),
-            told: client.endpoints(),
-            found,
+            last_addresses: client.endpoints(),
+            loaded: found,
             client,
-            complaint: None,
+            last_warning: None,
         }
     }
 
@@ -94,8 +96,8 @@ impl Follower {
             self.files.send_replace(file.clone());
         }
         if let Some(next) = file.refreshed(key.roots(), Some(key.certificate())) {
-            let path = quote_path(&self.found.path);
-            rewrite(&self.found.path, &next).map_err(|error| {
+            let path = quote_path(&self.loaded.path);
+            rewrite(&self.loaded.path, &next).map_err(|error| {
                 format!("can't update {path} ({error}): run `cairn access refresh --credential {path}`")
             })?;
             *file = next;
@@ -106,29 +108,29 @@ impl Follower {
 
     /// Returns the path of the credential file.
     pub(super) fn path(&self) -> &Path {
-        &self.found.path
+        &self.loaded.path
     }
 
-    /// Applies the metadata server addresses from a reloaded configuration. Ignores `found` if it is for another
+    /// Applies the metadata server addresses from a reloaded configuration. Ignores `loaded` if it is for another
     /// cluster or newly contains the cluster key.
-    pub(super) fn reconfigure(&mut self, found: Found) {
-        self.complaint = None;
+    pub(super) fn reconfigure(&mut self, found: LoadedCredential) {
+        self.last_warning = None;
         if found.credential.cluster == self.client.identity().cluster() && !self.gains_cluster_key(&found.credential) {
             self.take_addresses(&found.credential);
-            self.found = found;
+            self.loaded = found;
         }
     }
 
     fn gains_cluster_key(&self, file: &Credential) -> bool {
-        file.cluster_key.is_some() && self.found.credential.cluster_key.is_none()
+        file.cluster_key.is_some() && self.loaded.credential.cluster_key.is_none()
     }
 
     /// Passes the metadata server addresses in `credential` to the client, if the operator has changed them.
     fn take_addresses(&mut self, credential: &Credential) {
-        if credential.meta != self.found.credential.meta && !credential.meta.is_empty() {
+        if credential.meta != self.loaded.credential.meta && !credential.meta.is_empty() {
             tracing::info!("the metadata servers are listed at {}", credential.meta.join(", "));
-            self.client.set_listed(credential.meta.clone());
-            self.told.clone_from(&credential.meta);
+            self.client.set_configured_endpoints(credential.meta.clone());
+            self.last_addresses.clone_from(&credential.meta);
         }
     }
 
@@ -136,49 +138,49 @@ impl Follower {
     /// blocking file I/O; errors are only logged.
     pub(super) fn step(&mut self, state_dir: Option<&Path>, service: &str) {
         let unkept = state_dir.and_then(|dir| {
-            let error = crate::members::remember(dir, service, &self.client).err()?;
+            let error = crate::members::save(dir, service, &self.client).err()?;
             Some(format!("can't write to {}/{service}: {error}", dir.display()))
         });
         let complaint = self.read().err().or(unkept);
-        if let Some(words) = complaint.as_ref().filter(|_| complaint != self.complaint) {
-            tracing::warn!("{words}; the process goes on with what it has");
+        if let Some(message) = complaint.as_ref().filter(|_| complaint != self.last_warning) {
+            tracing::warn!("{message}; the process goes on with what it has");
         }
-        self.complaint = complaint;
+        self.last_warning = complaint;
     }
 
     fn read(&mut self) -> Result<(), String> {
-        let mut file = Credential::load(&self.found.path).map_err(|error| error.to_string())?;
+        let mut file = Credential::load(&self.loaded.path).map_err(|error| error.to_string())?;
         if self.gains_cluster_key(&file) {
             return Err(format!(
                 "{} has the cluster key now: put a file without role meta there",
-                self.found.path.display()
+                self.loaded.path.display()
             ));
         }
         let identity = self.client.identity();
-        if !identity.key().claims.is_self_made() && identity.rotate(&file)? {
+        if !identity.key().claims.is_self_issued() && identity.rotate(&file)? {
             tracing::info!(key = %identity.key().fingerprint, "using the new key of the credential");
         }
         if file.cluster != identity.cluster() {
             return Ok(());
         }
         let followed = self.follow_root(&mut file);
-        if !self.found.has_own_addresses {
+        if !self.loaded.has_own_addresses {
             return followed;
         }
         self.take_addresses(&file);
         let members = self.client.endpoints();
-        let is_news = std::mem::replace(&mut self.told, members.clone()) != members;
+        let is_news = std::mem::replace(&mut self.last_addresses, members.clone()) != members;
         if is_news && file.meta != members {
             file.meta = members;
-            rewrite(&self.found.path, &file).map_err(|error| {
+            rewrite(&self.loaded.path, &file).map_err(|error| {
                 format!(
                     "can't update {} ({error}): write `meta = {:?}` there",
-                    self.found.path.display(),
+                    self.loaded.path.display(),
                     file.meta
                 )
             })?;
         }
-        self.found.credential = file;
+        self.loaded.credential = file;
         followed
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use cairn_csi::node::Node;
 use cairn_csi::server::Plugin;
 use cairn_export::block::Driver;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_trust::Role;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
@@ -102,7 +102,9 @@ fn listen(path: &Path) -> Result<UnixListener, Failure> {
     listener.map_err(|error| {
         let what = format!("can't listen on {}: {error}", path.display());
         match error.kind() {
-            ErrorKind::AddrInUse => Failure::new(Kind::Occupied, what).hint("Stop what uses it, or name another path."),
+            ErrorKind::AddrInUse => {
+                Failure::new(FailureKind::Occupied, what).hint("Stop what uses it, or name another path.")
+            }
             _ => Failure::failed(what).hint("Name a short path in a directory that this user may write."),
         }
     })

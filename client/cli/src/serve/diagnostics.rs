@@ -115,8 +115,8 @@ pub(super) fn note_config(config: &Config) {
 
 /// Spawns a task that sends this process's diagnostics whenever the metadata leader requests them for the process name
 /// in `name`.
-pub(super) fn answer_as(meta: MetaClient, name: watch::Receiver<String>) {
-    let mut wanted = meta.wanted_diagnostics();
+pub(super) fn spawn_responder(meta: MetaClient, name: watch::Receiver<String>) {
+    let mut wanted = meta.diagnostics_requests();
     tokio::spawn(async move {
         while wanted.changed().await.is_ok() {
             let process = name.borrow().clone();
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_long_log_keeps_its_end_and_long_metrics_are_cut_to_fit() {
-        let line = |n: u64| format!("ä {:x}\n", cairn_proto::checksum::mark([n]));
+        let line = |n: u64| format!("ä {:x}\n", cairn_proto::checksum::element_hash([n]));
         (0..50_000).for_each(|n| RecentLog.write_all(line(n).as_bytes()).unwrap());
         let own = Diagnostics::unpack(&Diagnostics::collect()).unwrap();
         assert!(own.log.len() <= RECENT_LOG_BYTES_MAX && own.log.starts_with('ä') && own.log.ends_with(&line(49_999)));

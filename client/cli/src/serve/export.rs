@@ -13,9 +13,11 @@ use cairn_api::limits::EXPORT_REPORT_MS;
 use cairn_cli::config::{Config, ExportSection, SocketMode};
 use cairn_client::accounts::{group_id, user_id};
 use cairn_client::driver::StartError;
-use cairn_export::{Access, ExportConfig, ExportError, ExportServer, Libvirt, Listen, ListenError, SocketAccess};
+use cairn_export::{
+    Access, ExportConfig, ExportError, ExportServer, Libvirt, ListenAddress, ListenError, SocketAccess,
+};
 use cairn_http::{HttpPort, serve_metrics};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_trust::Role;
 
 use super::pid_file::PidFile;
@@ -44,8 +46,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         started: config,
         section,
         http: metrics.clone(),
-        credential: credential::Follower::new(found, meta.clone()),
-        part: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
+        credential: credential::CredentialWatcher::new(found, meta.clone()),
+        reload_fn: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
     };
     if args.process.check {
         return reloader.check();
@@ -91,9 +93,9 @@ async fn serve(
         server = ExportServer::start(meta.clone(), config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
     };
-    for place in server.places() {
+    for place in server.addresses() {
         tracing::info!("serving NBD on {place}");
-        if plain_tcp && matches!(place, Listen::Tcp(_)) {
+        if plain_tcp && matches!(place, ListenAddress::Tcp(_)) {
             tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
         }
     }
@@ -106,7 +108,7 @@ async fn serve(
         super::systemd::ready();
         written = pid_file.as_deref().map(PidFile::replace);
         if let Some(Err(failure)) = &written {
-            tracing::warn!("{}", failure.what);
+            tracing::warn!("{}", failure.message);
         }
     };
     let life = async {
@@ -116,7 +118,7 @@ async fn serve(
             Ok(()) => {}
             Err(error) => tracing::warn!("the guests of the old process must connect again: {error}"),
         }
-        replace::tell(taken.is_ok());
+        replace::report_outcome(taken.is_ok());
         tokio::select! {
             never = report(meta, &server) => match never {},
             () = server.hand_over() => tracing::info!("a new process has taken the export over"),
@@ -124,7 +126,7 @@ async fn serve(
     };
     let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
     tokio::select! {
-        ended = server.ended() => {
+        ended = server.wait_stopped() => {
             let ended = ended.map_err(died)?;
             return Err(Failure::failed(format!("the export has ended by itself: {ended:?}")));
         }
@@ -141,42 +143,42 @@ async fn serve(
 async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
     let mut request = ReportExportRequest {
         host: super::host_name(),
-        listen: match &server.places()[0] {
-            Listen::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
-            Listen::Tcp(address) => address.to_string(),
+        listen: match &server.addresses()[0] {
+            ListenAddress::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+            ListenAddress::Tcp(address) => address.to_string(),
         },
         version: crate::VERSION.to_string(),
         ids: server.ids().iter().map(Vec::from).collect(),
         first: true,
     };
     let name = tokio::sync::watch::Sender::default();
-    super::diagnostics::answer_as(meta.clone(), name.subscribe());
-    let meta = meta.with_patience(EXPORT_REPORT_DEADLINE);
+    super::diagnostics::spawn_responder(meta.clone(), name.subscribe());
+    let meta = meta.with_attempt_deadline(EXPORT_REPORT_DEADLINE);
     let mut has_failed = false;
     loop {
-        let answer = meta.report_export(request.clone()).await;
-        match &answer {
-            Ok(answer) => {
+        let response = meta.report_export(request.clone()).await;
+        match &response {
+            Ok(response) => {
                 request.first = false;
-                name.send_replace(format!("export/{}", answer.name));
+                name.send_replace(format!("export/{}", response.name));
             }
             Err(error) if !has_failed => tracing::warn!("can't report to the metadata servers: {}", error.message),
             Err(_) => {}
         }
-        has_failed = answer.is_err();
+        has_failed = response.is_err();
         tokio::time::sleep(Duration::from_millis(EXPORT_REPORT_MS)).await;
     }
 }
 
 fn start_failure(error: ExportError) -> Failure {
     let kind = match &error {
-        ExportError::Listen(ListenError::InUse(_)) => Kind::Occupied,
-        ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NowhereToListen | ExportError::Threads(_) => {
-            Kind::Usage
+        ExportError::Listen(ListenError::InUse(_)) => FailureKind::Occupied,
+        ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NoListenAddress | ExportError::Threads(_) => {
+            FailureKind::Usage
         }
-        ExportError::Listen(_) => Kind::Failed,
-        ExportError::Start(StartError::Meta(error)) => return Failure::new(Kind::Denied, &error.message),
-        ExportError::Start(_) | ExportError::TakeOver(_) => Kind::Failed,
+        ExportError::Listen(_) => FailureKind::Failed,
+        ExportError::Start(StartError::Meta(error)) => return Failure::new(FailureKind::Denied, &error.message),
+        ExportError::Start(_) | ExportError::TakeOver(_) => FailureKind::Failed,
     };
     Failure::new(kind, error.to_string())
 }
@@ -204,7 +206,7 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
     })?;
     let mut users: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for (name, patterns) in section.users.iter().flatten() {
-        let id = user_id(name).map_err(|words| Failure::usage(format!("[export.users]: {words}")))?;
+        let id = user_id(name).map_err(|message| Failure::usage(format!("[export.users]: {message}")))?;
         users.entry(id).or_default().extend_from_slice(patterns);
     }
     Ok(Access {
@@ -234,13 +236,15 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         return Err(Failure::usage("block devices need a directory").hint("Say --dir DIR."));
     }
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
-    let unix = unix.or_else(|| Some(dir.as_ref()?.join("nbd.sock"))).map(Listen::Unix);
+    let unix = unix
+        .or_else(|| Some(dir.as_ref()?.join("nbd.sock")))
+        .map(ListenAddress::Unix);
     let takes_over = args.take_over || args.replace.is_some();
     if args.take_over && unix.is_none() {
         return Err(Failure::usage("a take-over needs a Unix socket").hint("Start both exports with --dir DIR."));
     }
-    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
-    let listen: Vec<Listen> = unix.into_iter().chain(tcp).collect();
+    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(ListenAddress::Tcp);
+    let listen: Vec<ListenAddress> = unix.into_iter().chain(tcp).collect();
     if listen.is_empty() {
         return Err(Failure::usage("where to serve is not given").hint(
             "Say --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or write `dir`, `nbd_unix` or `nbd_tcp` under [export] \
@@ -274,13 +278,13 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         nbd_connections: section.nbd_connections,
         snapshot_cache: section.snapshot_cache,
         read_only: args.read_only || section.read_only,
-        words: format!(
+        description: format!(
             "cairn serve export on {} (process {})",
             super::host_name(),
             std::process::id()
         ),
         busy_poll: settings.busy_poll,
-        hands_over: true,
+        allows_takeover: true,
         takes_over,
     })
 }
@@ -311,8 +315,8 @@ mod tests {
         assert_eq!(
             config.listen,
             [
-                Listen::Unix(PathBuf::from("/s")),
-                Listen::Tcp("127.0.0.1:10809".parse().unwrap())
+                ListenAddress::Unix(PathBuf::from("/s")),
+                ListenAddress::Tcp("127.0.0.1:10809".parse().unwrap())
             ]
         );
         assert_eq!(config.only.unwrap().len(), 2);
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn others_get_in_only_if_somebody_says_so() {
+    fn other_users_get_access_only_if_configured() {
         let access = |flags: &str, keys: &str| {
             let line = format!("cairn serve export --nbd-tcp 127.0.0.1:10809 {flags}");
             parse(&line, &format!("version = 1\n[export]\n{keys}\n")).map(|config| config.access)

@@ -5,7 +5,7 @@ use std::time::Instant;
 use cairn_api::internal::LeaveRequest;
 use cairn_api::{ClientError, MetaClient};
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::Args;
 
 use crate::args::Global;
@@ -43,15 +43,16 @@ pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
         member_id: config.meta.map_or(0, |meta| meta.id.unwrap_or(1)),
     };
     let waited = block_on(async { tokio::time::timeout(args.timeout.0, wait(&meta, request)).await });
-    let Ok(answer) = waited else {
+    let Ok(response) = waited else {
         let what = format!("guests may still need this host after {}", args.timeout);
-        return Err(Failure::new(Kind::Refused, what).hint("If it stops, their I/O waits until it is back."));
+        return Err(Failure::new(FailureKind::Refused, what).hint("If it stops, their I/O waits until it is back."));
     };
-    let message = match answer.map_err(|error| Failure::of_meta("ask who needs this host", &meta.endpoints(), &error)) {
+    let message = match response.map_err(|error| Failure::of_meta("ask who needs this host", &meta.endpoints(), &error))
+    {
         Ok(()) => "no guest needs this host",
         // A majority of the metadata servers stays up until the last guest has stopped, so having no leader means that
         // no guest is left.
-        Err(failure) if failure.kind == Kind::Unreachable => "no leader answers: the cluster has stopped",
+        Err(failure) if failure.kind == FailureKind::Unreachable => "no leader answers: the cluster has stopped",
         Err(failure) => return Err(failure),
     };
     output::show(global.json, &serde_json::json!({ "message": message }), || {
@@ -60,16 +61,16 @@ pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
 }
 
 async fn wait(meta: &MetaClient, request: LeaveRequest) -> Result<(), ClientError> {
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let Some(needed) = meta.leave(request.clone()).await?.needed else {
             return Ok(());
         };
-        if needed != told {
-            output::say(format_args!("cairn: waiting: {needed}"));
-            told = needed;
+        if needed != reported {
+            output::print_stderr(format_args!("cairn: waiting: {needed}"));
+            reported = needed;
         }
-        tokio::time::sleep((asked.elapsed() * LINGER_PAUSE_FACTOR).clamp(LINGER_PAUSE.0, LINGER_PAUSE.1)).await;
+        tokio::time::sleep((requested_at.elapsed() * LINGER_PAUSE_FACTOR).clamp(LINGER_PAUSE.0, LINGER_PAUSE.1)).await;
     }
 }

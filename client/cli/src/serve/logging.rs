@@ -47,7 +47,7 @@ pub(super) fn reopen() -> Result<(), Failure> {
 }
 
 fn open(path: &Path) -> Result<File, Failure> {
-    cairn_trust::whole_file::no_follow()
+    cairn_trust::atomic_file::no_follow()
         .create(true)
         .append(true)
         .open(path)

@@ -5,7 +5,7 @@ use cairn_cli::config::Config;
 use cairn_http::MetricsError;
 use cairn_meta::MetaError;
 use cairn_meta::config::MetaConfig;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_trust::Credential;
 
 use super::reload::Reloader;
@@ -29,8 +29,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         started: config,
         section: "meta",
         http: meta.metrics_listen.clone(),
-        credential: credential::Follower::new(found, client.clone()),
-        part: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
+        credential: credential::CredentialWatcher::new(found, client.clone()),
+        reload_fn: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
     };
     if args.process.check {
         return reloader.check();
@@ -61,13 +61,13 @@ fn use_small_pages() {
 
 pub(crate) fn failure(error: MetaError) -> Failure {
     let kind = match &error {
-        MetaError::Config(_) => Kind::Usage,
-        MetaError::Created(_) => Kind::Exists,
-        MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => Kind::Occupied,
-        MetaError::Metrics(MetricsError::Listen(..)) => Kind::Occupied,
-        MetaError::Removed(_) | MetaError::Rejected(_) => Kind::Refused,
-        _ if error.needs_other_version() => Kind::Refused,
-        _ => Kind::Failed,
+        MetaError::Config(_) => FailureKind::Usage,
+        MetaError::AlreadyExists(_) => FailureKind::Exists,
+        MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => FailureKind::Occupied,
+        MetaError::Metrics(MetricsError::Listen(..)) => FailureKind::Occupied,
+        MetaError::Removed(_) | MetaError::Rejected(_) => FailureKind::Refused,
+        _ if error.needs_other_version() => FailureKind::Refused,
+        _ => FailureKind::Failed,
     };
     Failure::new(kind, error.to_string())
 }

@@ -30,7 +30,7 @@ pub(crate) use cairn_api::host_name;
 use cairn_cli::config::ProcessSection;
 use cairn_client::planted::{self, Planted};
 use cairn_http::{HttpPort, MetricsError};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 pub(crate) use parent::PARENT_VARIABLE;
 pub(crate) use signals::StopSignals;
@@ -94,7 +94,7 @@ where
     T: Future<Output = Result<(), Failure>>,
 {
     refuse_canary()?;
-    parent::follow()?;
+    parent::die_with_parent()?;
     logging::init(&settings.log, settings.log_file.as_deref())?;
     descriptors::raise_limit();
     cairn_http::record_metrics(name, crate::VERSION).map_err(metrics_failure)?;
@@ -144,7 +144,7 @@ where
     runtime.shutdown_background();
     match &result {
         Ok(()) => tracing::info!("cairn {name} has ended"),
-        Err(failure) => tracing::error!("cairn {name} has failed: {}", failure.what),
+        Err(failure) => tracing::error!("cairn {name} has failed: {}", failure.message),
     }
     result
 }
@@ -161,12 +161,12 @@ pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -
 /// Fails if this binary is too old or too new for the cluster's feature level. Call it before opening any data.
 async fn check_level(meta: &cairn_api::MetaClient) -> Result<(), Failure> {
     let checked = meta.check_level().await;
-    checked.map_err(|error| Failure::new(Kind::Refused, error.to_string()))
+    checked.map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))
 }
 
 fn metrics_failure(error: MetricsError) -> Failure {
     match error {
-        MetricsError::Listen(..) => Failure::new(Kind::Occupied, error.to_string()),
+        MetricsError::Listen(..) => Failure::new(FailureKind::Occupied, error.to_string()),
         MetricsError::Recorder(_) => Failure::failed(error.to_string()),
     }
 }
@@ -174,8 +174,8 @@ fn metrics_failure(error: MetricsError) -> Failure {
 /// In a test build with planted bugs (feature `canary`), fails unless the environment explicitly selects one bug or
 /// none.
 pub(crate) fn refuse_canary() -> Result<(), Failure> {
-    planted::choose().map_err(|words| {
-        Failure::new(Kind::Refused, words).hint("Build without the feature `canary` to serve volumes.")
+    planted::choose().map_err(|message| {
+        Failure::new(FailureKind::Refused, message).hint("Build without the feature `canary` to serve volumes.")
     })
 }
 

@@ -37,8 +37,8 @@ pub(crate) fn run(global: &'static Global, args: &'static args::Mover) -> Result
         started: config,
         section: "mover",
         http: metrics.clone(),
-        credential: credential::Follower::new(found, mover.meta.clone()),
-        part: Box::new(move |config, _| stores_of(config).map(|all| stores.configure(all))),
+        credential: credential::CredentialWatcher::new(found, mover.meta.clone()),
+        reload_fn: Box::new(move |config, _| stores_of(config).map(|all| stores.configure(all))),
     };
     if args.process.check {
         return reloader.check();
@@ -73,7 +73,7 @@ async fn serve(mover: Mover, metrics: Option<HttpPort>, shutdown: Shutdown) -> R
         None => None,
     };
     let name = watch::Sender::new(format!("mover/{}", mover.name));
-    super::diagnostics::answer_as(mover.meta.clone(), name.subscribe());
+    super::diagnostics::spawn_responder(mover.meta.clone(), name.subscribe());
     super::systemd::ready();
     mover.run(shutdown_requested(shutdown)).await;
     Ok(())

@@ -8,7 +8,7 @@ use cairn_cli::config::{Config, DeviceSection, Span, WriteCache};
 use cairn_client::planted;
 use cairn_client::repair_worker::{self, Task, Tasks};
 use cairn_http::MetricsError;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
@@ -30,10 +30,10 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Node], "serve devices")?;
     let node = node_config(meta.clone(), args, &config, &settings)?;
-    let (tell, changes) = watch::channel(node.clone());
+    let (sender, changes) = watch::channel(node.clone());
     if args.process.check {
         // Only the running node knows which devices are new, so `--check` treats all as new and requires all to exist.
-        tell.send_modify(|running| running.devices.clear());
+        sender.send_modify(|running| running.devices.clear());
     }
     let reloader = Reloader {
         global,
@@ -41,11 +41,11 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
         started: config,
         section: "node",
         http: node.metrics_listen.clone(),
-        credential: credential::Follower::new(found, meta.clone()),
-        part: Box::new(move |config, settings| {
+        credential: credential::CredentialWatcher::new(found, meta.clone()),
+        reload_fn: Box::new(move |config, settings| {
             let new = node_config(meta.clone(), args, config, settings)?;
-            check_change(&tell.borrow(), &new).map_err(|error| failure(&error))?;
-            tell.send_replace(new);
+            check_change(&sender.borrow(), &new).map_err(|error| failure(&error))?;
+            sender.send_replace(new);
             Ok(())
         }),
     };
@@ -69,22 +69,22 @@ async fn serve(
     config.limits.store.planted = planted::chosen();
     let meta = config.meta.clone();
     let name = config.name.clone();
-    super::diagnostics::answer_as(meta.clone(), watch::channel(format!("node/{name}")).1);
+    super::diagnostics::spawn_responder(meta.clone(), watch::channel(format!("node/{name}")).1);
     let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
-    node.follow(changes);
+    node.watch_config(changes);
     super::systemd::ready();
     let mut repair_tasks = node.repair_tasks();
-    let (tell, tasks) = watch::channel(Tasks::default());
-    let tell_all = async move {
+    let (sender, tasks) = watch::channel(Tasks::default());
+    let notify_all = async move {
         while repair_tasks.changed().await.is_ok() {
-            tell.send_replace(tasks_of(&repair_tasks.borrow_and_update()));
+            sender.send_replace(tasks_of(&repair_tasks.borrow_and_update()));
         }
     };
     let stop = super::shutdown_requested(shutdown.clone());
     let repair_worker = tokio::spawn(repair_worker::run(meta, name, tasks, stop));
-    let told = tokio::spawn(tell_all);
+    let configured = tokio::spawn(notify_all);
     let outcome = node.run(super::shutdown_requested(shutdown)).await;
-    told.abort();
+    configured.abort();
     if outcome.is_ok() && repair_worker.await.is_err() {
         tracing::warn!("the repair worker has ended unexpectedly");
     }
@@ -104,14 +104,14 @@ fn tasks_of(repair_tasks: &RepairTasks) -> Tasks {
 
 fn failure(error: &NodeError) -> Failure {
     let kind = match error {
-        NodeError::Config(_) => Kind::Usage,
-        NodeError::Metrics(MetricsError::Listen(..)) | NodeError::Listen { .. } => Kind::Occupied,
+        NodeError::Config(_) => FailureKind::Usage,
+        NodeError::Metrics(MetricsError::Listen(..)) | NodeError::Listen { .. } => FailureKind::Occupied,
         NodeError::Refused { .. }
         | NodeError::Store {
             error: OpenError::Level(_),
             ..
-        } => Kind::Refused,
-        _ => Kind::Failed,
+        } => FailureKind::Refused,
+        _ => FailureKind::Failed,
     };
     Failure::new(kind, error.to_string())
 }
@@ -160,7 +160,7 @@ fn node_config(
     limits.driver.busy_poll = settings.busy_poll;
     limits.driver.io_engine = args.io_engine.or(section.io_engine).unwrap_or_default();
     Ok(NodeConfig {
-        memory: section.memory.unwrap_or_else(|| memory::by_default(devices.len())),
+        memory: section.memory.unwrap_or_else(|| memory::default_budget(devices.len())),
         devices: devices.into_iter().map(device).collect(),
         listen,
         advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
@@ -182,10 +182,10 @@ fn node_config(
     })
 }
 
-/// Validates the configured rate `told` for the setting `key` and returns it in bytes per second, or `usual` if unset.
+/// Validates the configured rate `configured` for the setting `key` and returns it in bytes per second, or `usual` if unset.
 /// The rate must be 0 or at least `RATE_MIN`.
-fn rate(key: &str, told: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
-    match told {
+fn rate(key: &str, configured: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
+    match configured {
         Some(ByteSize(rate)) if rate > 0 && rate < RATE_MIN.0 => Err(Failure::usage(format!(
             "`{key}` under [node] is {rate} bytes a second, at which it would never get anywhere: write at least \
              {RATE_MIN}, or 0 for none"
@@ -246,13 +246,13 @@ mod tests {
     fn the_operator_may_know_a_write_cache_better() {
         let file = "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
              devices = ['/x', { path = '/y', write_cache = 'none' }, '/z']\n";
-        let told = |line: &str| {
+        let configured = |line: &str| {
             let devices = parse(line, file).unwrap().devices;
             devices.iter().map(|device| device.volatile_cache).collect::<Vec<_>>()
         };
-        assert_eq!(told("cairn serve node"), [None, Some(false), None]);
+        assert_eq!(configured("cairn serve node"), [None, Some(false), None]);
         let line = "cairn serve node --write-cache /y=volatile --write-cache /z=none";
-        assert_eq!(told(line), [None, Some(true), Some(false)]);
+        assert_eq!(configured(line), [None, Some(true), Some(false)]);
         let failure = parse("cairn serve node --write-cache /w=none", file).unwrap_err();
         assert!(
             failure.to_string().contains("/w, which is none of the devices"),
@@ -261,26 +261,26 @@ mod tests {
     }
 
     #[test]
-    fn background_work_has_rates_that_can_be_told() {
-        let told = |lines: &str| {
+    fn background_work_has_configurable_rates() {
+        let configured = |lines: &str| {
             let file = format!(
                 "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
                  devices = ['/x']\n{lines}"
             );
             parse("cairn serve node", &file).map(|config| config.background)
         };
-        let usual = told("").unwrap();
+        let usual = configured("").unwrap();
         assert_eq!((usual.scrub_rate, usual.compaction_rate), (256 << 20, 8 << 20));
         assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
-        let config = told("scrub_rate = '100MiB'\nscrub_interval = '30d'\ncompaction_rate = '0'\n").unwrap();
+        let config = configured("scrub_rate = '100MiB'\nscrub_interval = '30d'\ncompaction_rate = '0'\n").unwrap();
         assert_eq!((config.scrub_rate, config.compaction_rate), (100 << 20, 0));
         assert_eq!(config.scrub_interval, Duration::from_secs(30 * 24 * 3600));
-        let failure = told("scrub_rate = '100'\n").unwrap_err().to_string();
+        let failure = configured("scrub_rate = '100'\n").unwrap_err().to_string();
         assert!(
             failure.contains("`scrub_rate`") && failure.contains("at least 64 KiB"),
             "{failure}"
         );
-        let failure = told("scrub_interval = '5000d'\n").unwrap_err().to_string();
+        let failure = configured("scrub_interval = '5000d'\n").unwrap_err().to_string();
         assert!(failure.contains("at most 3650"), "{failure}");
     }
 

@@ -14,7 +14,7 @@ pub(crate) const PARENT_VARIABLE: &str = "CAIRN_DEV_CHILD";
 /// Asks the kernel to kill this process when its parent dies, if the parent is `cairn dev`. That parent is recognised
 /// by `PARENT_VARIABLE` and by stdin being a pipe, whose other end it holds. A process restarted by hand with the same
 /// environment has no such pipe and keeps running.
-pub(crate) fn follow() -> Result<(), Failure> {
+pub(crate) fn die_with_parent() -> Result<(), Failure> {
     if std::env::var_os(PARENT_VARIABLE).is_none() {
         return Ok(());
     }

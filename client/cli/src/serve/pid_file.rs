@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 
 /// Guard for a PID file, which is written at startup and removed when the guard is dropped at a clean exit.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ impl PidFile {
             let command = command_line(other);
             if command.is_some() && command == command_line(own) {
                 return Err(Failure::new(
-                    Kind::Occupied,
+                    FailureKind::Occupied,
                     format!("this runs already as process {other}, says {}", path.display()),
                 )
                 .hint(format!("Stop it first: kill {other}")));
@@ -33,7 +33,7 @@ impl PidFile {
     /// Writes this process's id to `path`, even if the file names another running process.
     pub(crate) fn replace(path: &Path) -> Result<PidFile, Failure> {
         let own = std::process::id();
-        let file = cairn_trust::whole_file::no_follow()
+        let file = cairn_trust::atomic_file::no_follow()
             .write(true)
             .create(true)
             .truncate(true)

@@ -9,7 +9,7 @@ use cairn_http::HttpPort;
 use cairn_ops::Failure;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::credential::Follower;
+use super::credential::CredentialWatcher;
 use super::{Settings, diagnostics, logging};
 use crate::args::{Global, host_port};
 use crate::context;
@@ -31,7 +31,7 @@ pub(crate) const LIVE_KEYS: [&str; 9] = [
 
 /// Reload callback of one kind of server: validates the server's configuration section and applies the settings that
 /// can change at run time. On failure it has changed nothing.
-type Part = Box<dyn Fn(&Config, &Settings) -> Result<(), Failure> + Send>;
+type ReloadFn = Box<dyn Fn(&Config, &Settings) -> Result<(), Failure> + Send>;
 
 /// Reloads a server's configuration on SIGHUP. Holds the flags and configuration from startup, and handles to the
 /// settings that can change at run time.
@@ -42,8 +42,8 @@ pub(super) struct Reloader {
     /// Name of this server's section in the configuration file, such as `node` or `meta`.
     pub(super) section: &'static str,
     pub(super) http: Option<HttpPort>,
-    pub(super) credential: Follower,
-    pub(super) part: Part,
+    pub(super) credential: CredentialWatcher,
+    pub(super) reload_fn: ReloadFn,
 }
 
 impl Reloader {
@@ -76,7 +76,7 @@ impl Reloader {
         if is_hangup {
             // Reopen the log first, so that log rotation works even if the configuration is invalid.
             if let Err(failure) = logging::reopen() {
-                tracing::error!("SIGHUP: logs stay in the old file: {}", failure.what);
+                tracing::error!("SIGHUP: logs stay in the old file: {}", failure.message);
             }
             match self.reload() {
                 Ok(()) => tracing::info!("SIGHUP: the configuration was read again"),
@@ -103,9 +103,9 @@ impl Reloader {
         let http = settings.http_port()?;
         let found = context::credential(self.global, &live)?;
         for address in &found.credential.meta {
-            host_port(address).map_err(|words| Failure::usage(format!("`meta` has `{address}`: {words}")))?;
+            host_port(address).map_err(|message| Failure::usage(format!("`meta` has `{address}`: {message}")))?;
         }
-        (self.part)(&live, &settings)?;
+        (self.reload_fn)(&live, &settings)?;
 
         logging::set_filter(filter);
         diagnostics::note_config(&config);

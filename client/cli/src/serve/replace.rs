@@ -41,7 +41,7 @@ pub(super) fn note_program() {
 }
 
 /// Reports the outcome of the take-over to the waiting [`run`] call, if that started this process.
-pub(super) fn tell(is_complete: bool) {
+pub(super) fn report_outcome(is_complete: bool) {
     if is_child() {
         // The waiting process may already have timed out and exited.
         let _ = io::stdout()
@@ -68,13 +68,13 @@ pub(super) fn run(old: u32) -> Result<(), Failure> {
         .spawn()
         .map_err(failed)?;
     let mut output = shell.stdout.take().expect("it is piped");
-    let (sender, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     shell.wait().map_err(failed)?;
     std::thread::spawn(move || {
         let mut byte = [0];
         sender.send(output.read_exact(&mut byte).map(|()| byte == [1]).ok())
     });
-    let what = match told.recv_timeout(REPLACE_BOUND) {
+    let what = match receiver.recv_timeout(REPLACE_BOUND) {
         Ok(Some(true)) => return Ok(()),
         Ok(Some(false)) => format!("process {old} has ended before it had handed all volumes over"),
         Ok(None) => format!("the new export has ended, and has not replaced process {old}"),

@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use cairn_wire::pulse;
+use cairn_wire::liveness;
 use sd_notify::NotifyState;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
@@ -25,7 +25,7 @@ pub(super) fn ready() {
     };
     tokio::spawn(async move {
         loop {
-            if pulse::take() {
+            if liveness::take_progress() {
                 notify(NotifyState::Watchdog);
             }
             tokio::time::sleep(timeout / WATCHDOG_LOOKS).await;
@@ -41,7 +41,7 @@ pub(super) fn become_main() {
 /// Waits until a watchdog-monitored thread has started, then notifies systemd of readiness. For a server that starts
 /// that thread as its last step.
 pub(super) async fn ready_with_thread() {
-    while !pulse::has_begun() {
+    while !liveness::has_threads() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     ready();

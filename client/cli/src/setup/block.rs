@@ -5,7 +5,7 @@ use std::path::Path;
 
 use cairn_export::block::{self, Device, State};
 
-use super::checks::{Finding, Report, wrong};
+use super::checks::{Finding, Report, failed_check};
 
 const UDEV_DIRS: [&str; 4] = ["/etc", "/run", "/usr/local/lib", "/usr/lib"];
 
@@ -20,17 +20,17 @@ pub(super) async fn check(dir: &Path, has_systemd: bool, report: &mut Report) {
     let mut add = |finding| report.add("block", finding);
     add(match Path::new("/sys/module/nbd").exists() {
         true => Ok("the module nbd is loaded".to_string()),
-        false => wrong("the module nbd is not loaded", "Run `modprobe nbd`."),
+        false => failed_check("the module nbd is not loaded", "Run `modprobe nbd`."),
     });
     let has_rule = |dir: &&str| Path::new(dir).join("udev/rules.d/55-cairn.rules").exists();
     if has_systemd && !UDEV_DIRS.iter().any(has_rule) {
         let what = "udev lacks 55-cairn.rules, so LVM and mdadm may take the devices";
-        add(wrong(what, "Install Cairn's package."));
+        add(failed_check(what, "Install Cairn's package."));
     }
     let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
     match listed {
         Ok(devices) => devices.iter().for_each(|it| add(device(it, &swaps))),
-        Err(error) => add(wrong(format!("{}: {error}", dir.display()), "Start the export.")),
+        Err(error) => add(failed_check(format!("{}: {error}", dir.display()), "Start the export.")),
     }
 }
 
@@ -40,12 +40,12 @@ fn device(device: &Device, swaps: &str) -> Finding {
     let is_part = |swap: &&str| *swap == path || swap.starts_with(&format!("{path}p"));
     if let Some(swap) = swaps.split_whitespace().find(is_part) {
         let what = format!("the host swaps to {swap}, and can hang when memory is short");
-        return wrong(what, format!("Run `swapoff {swap}`."));
+        return failed_check(what, format!("Run `swapoff {swap}`."));
     }
     let cure = match device.state {
         State::Serving | State::Following => return Ok(what),
         State::Waiting => "See `systemctl status cairn-block` and `cairn status`.".to_string(),
         State::Lost => format!("Unmount it, and run `cairn detach {path}`."),
     };
-    wrong(format!("{what}: {}", device.reason), cure)
+    failed_check(format!("{what}: {}", device.reason), cure)
 }

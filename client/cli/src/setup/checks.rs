@@ -9,12 +9,12 @@ use std::path::Path;
 
 use cairn_cli::config::Config;
 use cairn_client::accounts::{group_id, user_id};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::DEVICES_MAX;
 use cairn_storage_node::driver::{DeviceError, IoEngine, IoEngineSetting};
-use cairn_storage_node::process::format::{FormatPlan, Loss};
+use cairn_storage_node::process::format::{ExistingContent, FormatPlan};
 use cairn_storage_node::process::{NodeError, memory};
 use serde::Serialize;
 
@@ -26,7 +26,7 @@ use crate::output::{Table, count};
 /// Result of one check: a description of what is fine, or a failure whose hint says how to fix the problem.
 pub(super) type Finding = Result<String, Failure>;
 
-pub(super) fn wrong(what: impl Into<String>, cure: impl Into<String>) -> Finding {
+pub(super) fn failed_check(what: impl Into<String>, cure: impl Into<String>) -> Finding {
     Err(Failure::failed(what).hint(cure))
 }
 
@@ -46,7 +46,8 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn add(&mut self, name: &'static str, finding: Finding) {
         let ok = finding.is_ok();
-        let (message, advice) = finding.map_or_else(|failure| (failure.what, failure.hint), |message| (message, None));
+        let (message, advice) =
+            finding.map_or_else(|failure| (failure.message, failure.hint), |message| (message, None));
         self.checks.push(Check {
             name,
             ok,
@@ -72,7 +73,7 @@ impl Report {
         table.render()
     }
 
-    pub(super) fn verdict(&self, kind: Kind, so: &str) -> Result<(), Failure> {
+    pub(super) fn verdict(&self, kind: FailureKind, so: &str) -> Result<(), Failure> {
         let mut failed = Vec::from_iter(self.checks.iter().filter(|check| !check.ok).map(|check| check.name));
         let checks = count(failed.len() as u64, "check");
         failed.dedup();
@@ -106,12 +107,12 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         if paths.len() > DEVICES_MAX {
             report.add(
                 "device",
-                wrong(format!("a node has at most {DEVICES_MAX} devices"), "Name fewer."),
+                failed_check(format!("a node has at most {DEVICES_MAX} devices"), "Name fewer."),
             );
         }
-        let indexes = node.memory.unwrap_or_else(|| memory::by_default(paths.len()));
+        let indexes = node.memory.unwrap_or_else(|| memory::default_budget(paths.len()));
         let sizes = Vec::from_iter(paths.iter().map(|path| bytes_of(path).unwrap_or(0)));
-        report.add("memory", enough_memory(&sizes, indexes, memory::of_host()));
+        report.add("memory", enough_memory(&sizes, indexes, memory::host_memory()));
     }
     if let Some(dir) = crate::commands::block::configured_dir(&plan.config).filter(|_| should_run) {
         super::block::check(&dir, plan.host.has_systemd, &mut report).await;
@@ -151,29 +152,29 @@ fn io_engine(setting: IoEngineSetting) -> Finding {
 fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
     let unit = service.unit();
     if !sd_notify::booted().unwrap_or(false) {
-        return wrong(
+        return failed_check(
             "systemd does not run here",
             "Say --prefix DIR, and start the servers yourself.",
         );
     }
     if systemctl(&["cat"], service).is_err() {
-        return wrong(format!("{unit}.service is not installed"), "Install Cairn's package.");
+        return failed_check(format!("{unit}.service is not installed"), "Install Cairn's package.");
     }
     if let Err(what) = user_id(&unit).and(group_id(&unit)).and(group_id("cairn")) {
-        return wrong(what, "Run `systemd-sysusers`.");
+        return failed_check(what, "Run `systemd-sysusers`.");
     }
     match (
         should_run,
-        plan.host.is("active", service),
-        plan.host.is("enabled", service),
+        plan.host.is_in_state("active", service),
+        plan.host.is_in_state("enabled", service),
     ) {
         (_, true, true) => Ok(format!("{unit} runs")),
         (false, ..) => Ok(format!("{unit} is installed")),
-        (_, false, _) => wrong(
+        (_, false, _) => failed_check(
             format!("{unit} does not run"),
             format!("{} `systemctl start {unit}` starts it.", service.see_log()),
         ),
-        (_, _, false) => wrong(
+        (_, _, false) => failed_check(
             format!("{unit} does not start at boot"),
             format!("Run `systemctl enable {unit}`."),
         ),
@@ -182,7 +183,7 @@ fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
 
 /// Returns whether the user of `service` owns `file`, or has the `rwx` permission `bits` on it through `group` or the
 /// service's own group.
-fn may(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
+fn has_permission(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
     let is_member = [group, &service.unit()]
         .iter()
         .any(|group| group_id(group) == Ok(file.gid()));
@@ -192,13 +193,13 @@ fn may(service: Service, group: &str, bits: u32, file: &Metadata) -> bool {
 fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     let path = plan.host.credential(service);
     let unit = service.unit();
-    let can_be_made = !should_run && (plan.founds || plan.credentials.contains_key(&Service::Meta));
+    let can_be_made = !should_run && (plan.creates_cluster || plan.credentials.contains_key(&Service::Meta));
     if !plan.credentials.contains_key(&service) && !can_be_made {
         let cure = format!(
             "Put it back, or give `cairn setup join` a credential with role {}.",
             service.role()
         );
-        return wrong(format!("{} is missing", path.display()), cure);
+        return failed_check(format!("{} is missing", path.display()), cure);
     }
     let token = plan
         .config
@@ -207,10 +208,10 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
         .as_ref()
         .map(|token| (plan.host.etc().join(token), "cairn"));
     for (path, group) in token.into_iter().chain([(path, unit.as_str())]) {
-        let is_closed = |file: Metadata| !may(service, group, 0o4, &file) || file.mode() & 0o037 != 0;
+        let is_closed = |file: Metadata| !has_permission(service, group, 0o4, &file) || file.mode() & 0o037 != 0;
         if plan.host.has_systemd && fs::metadata(&path).map_or(should_run, is_closed) {
             let path = quote_path(path);
-            return wrong(
+            return failed_check(
                 format!("{unit} can't use {path}"),
                 format!("Run `chown root:{group} {path}; chmod 640 {path}`."),
             );
@@ -219,7 +220,7 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     let has_key = plan.host.staged_credential(service).exists() || plan.host.credential(service).exists();
     if service == Service::Meta && plan.has_metadata() && !has_key && plan.before.meta.is_none() {
         let what = format!("{} has the metadata of an earlier server", plan.meta_dir().display());
-        return wrong(what, "Put its files back into /etc/cairn, or move the directory away.");
+        return failed_check(what, "Put its files back into /etc/cairn, or move the directory away.");
     }
     Ok(String::new())
 }
@@ -236,9 +237,11 @@ async fn store(plan: &Plan, name: &str) -> Finding {
             .map(|dir| dir.join(format!("{}.kek", settings.kek))),
     };
     for path in kek.iter().chain(&config.stores[name].secret_file) {
-        if plan.host.has_systemd && fs::metadata(path).is_ok_and(|file| !may(Service::Mover, "cairn", 0o4, &file)) {
+        if plan.host.has_systemd
+            && fs::metadata(path).is_ok_and(|file| !has_permission(Service::Mover, "cairn", 0o4, &file))
+        {
             let path = quote_path(path);
-            return wrong(
+            return failed_check(
                 format!("cairn-mover can't use {path}"),
                 format!("Run `chown root:cairn-mover {path}; chmod 640 {path}`."),
             );
@@ -248,7 +251,7 @@ async fn store(plan: &Plan, name: &str) -> Finding {
     let keys = config.keks();
     match tokio::time::timeout(STORE_CHECK_BOUND, remote.open(&keys, Default::default())).await {
         Ok(opened) => Ok(format!("`{name}` opens, and has the id {}", opened?.id())),
-        Err(_) => wrong(
+        Err(_) => failed_check(
             format!("`{name}` does not answer"),
             "Check its `url` and `endpoint`, and the firewall.",
         ),
@@ -264,10 +267,14 @@ fn device(plan: &Plan, path: &Path) -> Finding {
         quote_path(path)
     );
     let state = match FormatPlan::open(path, None).map(|opened| opened.loss().clone()) {
-        Ok(Loss::Nothing) => "is empty",
-        Ok(Loss::Device(found)) if is_own(found.cluster) => "belongs to this cluster",
-        Ok(Loss::Device(found)) => return wrong(format!("{name} belongs to cluster {}", found.cluster), erase),
-        Ok(Loss::Other { words }) => return wrong(format!("{name} is not empty: it holds {words}"), erase),
+        Ok(ExistingContent::Nothing) => "is empty",
+        Ok(ExistingContent::Device(found)) if is_own(found.cluster) => "belongs to this cluster",
+        Ok(ExistingContent::Device(found)) => {
+            return failed_check(format!("{name} belongs to cluster {}", found.cluster), erase);
+        }
+        Ok(ExistingContent::Other { description }) => {
+            return failed_check(format!("{name} is not empty: it holds {description}"), erase);
+        }
         Err(NodeError::Device {
             error: DeviceError::InUse,
             ..
@@ -279,24 +286,24 @@ fn device(plan: &Plan, path: &Path) -> Finding {
                 format!("{name} does not exist")
             };
             return match is_listed {
-                true => wrong(
+                true => failed_check(
                     what,
                     format!("If the disk is gone, take it out of {}.", plan.host.config().display()),
                 ),
-                false => wrong(what, "`lsblk` lists the disks, and what uses them."),
+                false => failed_check(what, "`lsblk` lists the disks, and what uses them."),
             };
         }
     };
     if let Some(found) = fs::metadata(path).ok().filter(|_| plan.host.has_systemd && !is_listed) {
         let dir = plan.host.state().join("node");
         if found.is_file() && !path.starts_with(&dir) {
-            return wrong(
+            return failed_check(
                 format!("{name} is a file, and cairn-node can't write there"),
                 format!("Put it below {}.", dir.display()),
             );
         }
-        if !may(Service::Node, "disk", 0o6, &found) {
-            return wrong(
+        if !has_permission(Service::Node, "disk", 0o6, &found) {
+            return failed_check(
                 format!("cairn-node may not write {name}"),
                 "Give it the group disk and the mode 0660.",
             );
@@ -321,11 +328,11 @@ fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Fi
     let all = ByteSize(indexes.0 + NODE_MEMORY_BESIDE.0.0 + NODE_MEMORY_BESIDE.1.0 * sizes.len() as u64);
     let cure = "Add RAM, or name fewer devices. Or say --skip memory, and set `memory` under [node].";
     match host {
-        _ if indexes.0 < least.0 => wrong(
+        _ if indexes.0 < least.0 => failed_check(
             format!("the devices need {least} for their indexes, and get {indexes}"),
             cure,
         ),
-        Some(host) if host.0 < all.0 => wrong(format!("the node needs {all}, and this host has {host}"), cure),
+        Some(host) if host.0 < all.0 => failed_check(format!("the node needs {all}, and this host has {host}"), cure),
         _ => Ok(format!("the node takes up to {all}")),
     }
 }
@@ -337,7 +344,7 @@ fn space(dir: &Path) -> Finding {
     let (dir, found) = found.ok_or_else(|| Failure::failed(format!("can't look at {}", dir.display())))?;
     let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
     match free.0 < STATE_FREE_MIN.0 {
-        true => wrong(
+        true => failed_check(
             format!("{dir} has only {free} free"),
             format!("Make room for {STATE_FREE_MIN}."),
         ),
@@ -346,7 +353,7 @@ fn space(dir: &Path) -> Finding {
 }
 
 fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut Vec<TcpListener>>) -> Finding {
-    let is_own = || has(&plan.before, *service) && (!plan.host.has_systemd || plan.host.runs(*service));
+    let is_own = || has(&plan.before, *service) && (!plan.host.has_systemd || plan.host.is_running(*service));
     match (TcpListener::bind(address), keep) {
         (Ok(listener), Some(keep)) => {
             // Do not hold the port of an already configured server: it may be starting right now, and this command may
@@ -354,16 +361,16 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
             keep.extend((!has(&plan.before, *service)).then_some(listener));
             Ok(format!("{address} is free"))
         }
-        (Ok(_), None) => wrong(
+        (Ok(_), None) => failed_check(
             format!("cairn-{service} does not listen on {address}"),
             "Start or restart it.",
         ),
-        (Err(error), _) if error.kind() != ErrorKind::AddrInUse => wrong(
+        (Err(error), _) if error.kind() != ErrorKind::AddrInUse => failed_check(
             format!("can't listen on {address}: {error}"),
             "`ip address` lists the addresses of this host.",
         ),
         _ if is_own() => Ok(format!("cairn-{service} listens on {address}")),
-        _ => wrong(
+        _ => failed_check(
             format!("{address} is taken"),
             format!("End what uses it: `ss -ltnp sport = {}` names that.", address.port()),
         ),
@@ -378,7 +385,17 @@ mod tests {
     fn large_or_many_devices_need_more_memory() {
         let with = |sizes: &[u64], gib: u64| enough_memory(sizes, ByteSize(gib << 28), Some(ByteSize(gib << 30)));
         assert!(with(&[1 << 40], 1).is_ok() && with(&[16 << 40; 4], 64).is_ok());
-        assert!(with(&[16 << 40; 4], 16).unwrap_err().what.contains("for their indexes"));
-        assert!(with(&[1 << 30; 8], 1).unwrap_err().what.contains("this host has 1 GiB"));
+        assert!(
+            with(&[16 << 40; 4], 16)
+                .unwrap_err()
+                .message
+                .contains("for their indexes")
+        );
+        assert!(
+            with(&[1 << 30; 8], 1)
+                .unwrap_err()
+                .message
+                .contains("this host has 1 GiB")
+        );
     }
 }

@@ -7,23 +7,23 @@ use std::time::Instant;
 use cairn_api::admin::{Member, State};
 use cairn_api::internal::{CheckHostRequest, CheckHostResponse};
 use cairn_api::{ClientError, MetaClient};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 
-use super::checks::{Finding, Report, wrong};
+use super::checks::{Finding, Report, failed_check};
 use super::host::Service;
 use super::plan::{Plan, has};
 use crate::commands::since;
-use crate::limits::{ASK_INTERVAL, CLOCK_OFF_MS_MAX, META_DEADLINE, SETUP_BOUND};
+use crate::limits::{CLOCK_OFF_MS_MAX, CLUSTER_POLL_INTERVAL, META_DEADLINE, SETUP_BOUND};
 
 pub(super) fn failed(meta: &MetaClient) -> impl Fn(ClientError) -> Failure {
     |error| match Failure::of_meta("ask the cluster", &meta.endpoints(), &error) {
-        failure if failure.kind == Kind::Unreachable => failure
+        failure if failure.kind == FailureKind::Unreachable => failure
             .hint("Check that a majority of the metadata servers run, and that their firewalls let this host in."),
         failure => failure,
     }
 }
 
-async fn ask(meta: &MetaClient, plan: &Plan, wants_member_id: bool) -> Result<CheckHostResponse, Failure> {
+async fn query_host_check(meta: &MetaClient, plan: &Plan, wants_member_id: bool) -> Result<CheckHostResponse, Failure> {
     let request = CheckHostRequest {
         address: String::new(),
         node: plan.config.node.as_ref().map(|_| plan.name.clone()).unwrap_or_default(),
@@ -38,14 +38,14 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     let Some(meta) = plan.client() else { return Ok(()) };
     // Skip the checks if this host's own metadata server is stopped: the cluster may have no leader until it runs.
     let has_all = plan.services().all(|service| plan.credentials.contains_key(&service));
-    if !should_run && has_all && plan.has_metadata() && !plan.host.is("active", Service::Meta) {
+    if !should_run && has_all && plan.has_metadata() && !plan.host.is_in_state("active", Service::Meta) {
         return Ok(());
     }
     // The first request finds the leader, so that the second is fast enough to compare clocks.
     let is_new_member = !should_run && plan.config.meta.is_some() && !plan.has_metadata();
-    let seen = ask(&meta, plan, is_new_member).await?;
+    let seen = query_host_check(&meta, plan, is_new_member).await?;
     let before = since(0);
-    let theirs = ask(&meta, plan, false).await?.unix_ms;
+    let theirs = query_host_check(&meta, plan, false).await?.unix_ms;
     let after = since(0);
     report.add("clock", clock(before, theirs, after));
     plan.devices_up = Some(seen.devices_up as usize);
@@ -57,7 +57,8 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
     for service in plan.services() {
         report.add("credential", credential(&meta, plan, service).await);
     }
-    let listens = |service: &Service| !has(&plan.before, *service) || should_run || plan.host.is("active", *service);
+    let listens =
+        |service: &Service| !has(&plan.before, *service) || should_run || plan.host.is_in_state("active", *service);
     for address in plan
         .services()
         .filter(listens)
@@ -73,7 +74,7 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
             "the cluster has a node `{}` already, with the credential `{owner}`",
             plan.name
         );
-        report.add("name", wrong(what, "Say another --name."));
+        report.add("name", failed_check(what, "Say another --name."));
     }
     if should_run {
         report.add("cluster", presence(&meta, plan).await);
@@ -82,7 +83,7 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
             let what = format!("the cluster has metadata server {id} at {address}, but its directory is empty");
             report.add(
                 "cluster",
-                wrong(
+                failed_check(
                     what,
                     format!("Mount its disk, or run `cairn meta remove {id}` on another host."),
                 ),
@@ -109,7 +110,7 @@ fn clock(before_ms: u64, theirs_ms: u64, after_ms: u64) -> Finding {
         "this host's clock is {:.1} s {way} the cluster's",
         off_ms as f64 / 1000.0
     );
-    wrong(what, "Run `timedatectl set-ntp true` on all hosts.")
+    failed_check(what, "Run `timedatectl set-ntp true` on all hosts.")
 }
 
 async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding {
@@ -120,7 +121,7 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
             let cure = format!(
                 "If it was this host's, name the file of `cairn access rotate {name}` too. Else choose another name."
             );
-            return wrong(format!("the cluster has a credential `{name}` already"), cure);
+            return failed_check(format!("the cluster has a credential `{name}` already"), cure);
         }
         return Ok(format!("`{name}` is free for cairn-{service}"));
     };
@@ -132,15 +133,15 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
         // Check the list of principals, because the cluster key still authenticates even if its credential is revoked.
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if !all.iter().any(|other| other.name == name) {
-            return wrong(format!("`{name}` is revoked"), cure);
+            return failed_check(format!("`{name}` is revoked"), cure);
         }
     } else if let Err(error) = MetaClient::of(&plan.addressed(own))
         .with_deadline(META_DEADLINE)
         .status()
         .await
     {
-        return if error.is_about_access() {
-            wrong(error.message, cure)
+        return if error.is_access_error() {
+            failed_check(error.message, cure)
         } else {
             Err(failed(meta)(error))
         };
@@ -150,7 +151,7 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
 
 async fn route(meta: &MetaClient, address: &str) -> Finding {
     let Some(found) = address.to_socket_addrs().ok().and_then(|mut all| all.next()) else {
-        return wrong(
+        return failed_check(
             format!("can't resolve {address}"),
             "Correct `advertise` in the configuration.",
         );
@@ -161,7 +162,7 @@ async fn route(meta: &MetaClient, address: &str) -> Finding {
     };
     match meta.check_host(request).await.map_err(failed(meta))?.unreachable {
         None => Ok(format!("the leader reaches {address}")),
-        Some(why) => wrong(
+        Some(why) => failed_check(
             format!("the leader can't reach {address}: {why}"),
             "Check that the service runs, that the firewall allows this port, and that other hosts have a route to it.",
         ),
@@ -175,16 +176,16 @@ async fn member(meta: &MetaClient, plan: &Plan) -> Result<Option<Member>, Failur
 }
 
 async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
-    let up = ask(meta, plan, false).await?.devices_up as usize;
+    let up = query_host_check(meta, plan, false).await?.devices_up as usize;
     let all = plan.devices(&plan.config).len();
     if plan.config.meta.is_some() && member(meta, plan).await?.is_none_or(|own| own.state() != State::Up) {
-        return wrong(
+        return failed_check(
             "the cluster does not hear this host's metadata server",
             Service::Meta.see_log(),
         );
     }
     match up < all {
-        true => wrong(
+        true => failed_check(
             format!("the cluster hears {up} of this host's {all} devices"),
             Service::Node.see_log(),
         ),
@@ -201,13 +202,16 @@ pub(super) async fn await_host(plan: &Plan) -> Result<(), Failure> {
     let end = Instant::now() + SETUP_BOUND;
     loop {
         let found = presence(&meta, plan).await;
-        if let Some(service) = plan.services().find(|service| plan.host.is("failed", *service)) {
+        if let Some(service) = plan
+            .services()
+            .find(|service| plan.host.is_in_state("failed", *service))
+        {
             return Err(Failure::failed(format!("cairn-{service} has failed")).hint(service.see_log()));
         }
         if found.is_ok() || Instant::now() > end {
             return found.map(drop);
         }
-        tokio::time::sleep(ASK_INTERVAL).await;
+        tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
     }
 }
 
@@ -216,13 +220,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_answer_is_no_wrong_clock() {
+    fn a_slow_response_is_not_clock_skew() {
         assert!(
             [9000, 15_000, 21_000]
                 .iter()
                 .all(|theirs| clock(10_000, *theirs, 20_000).is_ok())
         );
-        assert!(clock(10_000, 8500, 20_000).unwrap_err().what.contains("1.5 s ahead"));
-        assert!(clock(10_000, 21_500, 20_000).unwrap_err().what.contains("1.5 s behind"));
+        assert!(clock(10_000, 8500, 20_000).unwrap_err().message.contains("1.5 s ahead"));
+        assert!(
+            clock(10_000, 21_500, 20_000)
+                .unwrap_err()
+                .message
+                .contains("1.5 s behind")
+        );
     }
 }

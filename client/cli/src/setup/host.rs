@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cairn_client::accounts::group_id;
-use cairn_ops::{Failure, Kind};
-use cairn_trust::{Role, whole_file};
+use cairn_ops::{Failure, FailureKind};
+use cairn_trust::{Role, atomic_file};
 use rustix::fs::FlockOperation;
 
 use crate::args::Global;
@@ -57,7 +57,7 @@ impl Host {
                 .hint("Leave --config and --credential out."));
         }
         if prefix.is_none() && !rustix::process::geteuid().is_root() {
-            return Err(Failure::new(Kind::Denied, "this command needs root").hint("Run it with sudo."));
+            return Err(Failure::new(FailureKind::Denied, "this command needs root").hint("Run it with sudo."));
         }
         let root = prefix.unwrap_or(Path::new("/"));
         let missing = |error| Failure::usage(format!("can't use {}: {error}", root.display()));
@@ -73,9 +73,11 @@ impl Host {
         let path = self.root.join(if self.has_systemd { "var/lib" } else { "" });
         let dir = File::open(&path).map_err(|error| Failure::unwritable(&path, &error))?;
         match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                Err(Failure::new(Kind::Occupied, "another `cairn setup` runs on this host").hint("Wait for its end."))
-            }
+            Err(rustix::io::Errno::WOULDBLOCK) => Err(Failure::new(
+                FailureKind::Occupied,
+                "another `cairn setup` runs on this host",
+            )
+            .hint("Wait for its end.")),
             _ => Ok(dir),
         }
     }
@@ -116,17 +118,18 @@ impl Host {
             .transpose()
             .map_err(Failure::failed)?;
         let mode = if group.is_some() { 0o640 } else { 0o600 };
-        whole_file::write_for(path, mode, (None, group), text).map_err(|error| Failure::unwritable(path, &error))
+        atomic_file::write_with_owner(path, mode, (None, group), text)
+            .map_err(|error| Failure::unwritable(path, &error))
     }
 
     /// Returns whether the service's systemd unit has a main process, which may still be starting.
-    pub(super) fn runs(&self, service: Service) -> bool {
+    pub(super) fn is_running(&self, service: Service) -> bool {
         systemctl(&["show", "--value", "--property=MainPID"], service).is_ok_and(|id| id.trim() != "0")
     }
 
     /// Returns whether the service's systemd unit is in `state`: `active`, `enabled` or `failed`. Always false without
     /// systemd.
-    pub(super) fn is(&self, state: &str, service: Service) -> bool {
+    pub(super) fn is_in_state(&self, state: &str, service: Service) -> bool {
         self.has_systemd && systemctl(&[&format!("is-{state}")], service).is_ok()
     }
 }

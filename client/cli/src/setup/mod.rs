@@ -14,7 +14,7 @@ mod steps;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::Role;
 use checks::Report;
@@ -99,9 +99,9 @@ pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure
     let (SetupCommand::New { options, .. } | SetupCommand::Join { options, .. }) = command;
     let host = Host::new(global, options.scope.prefix.as_deref())?;
     let _lock = host.lock()?;
-    let mut plan = Plan::of(host)?;
+    let mut plan = Plan::from_host(host)?;
     match command {
-        SetupCommand::New { roles, .. } => plan.found(roles)?,
+        SetupCommand::New { roles, .. } => plan.create_cluster(roles)?,
         SetupCommand::Join { files, .. } => plan.join(files, &global.meta)?,
     }
     plan.configure(options)?;
@@ -109,39 +109,42 @@ pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure
         let report = checks::all(&mut plan, &options.scope.skip, false).await;
         let say = |text: &str| if global.json { Ok(()) } else { output::print(text) };
         say(&(report.text() + "\n"))?;
-        let verdict = report.verdict(Kind::Refused, "nothing was changed");
+        let verdict = report.verdict(FailureKind::Refused, "nothing was changed");
         let steps = if verdict.is_ok() {
             steps::missing(&plan)
         } else {
             Vec::new()
         };
-        let words = Vec::from_iter(steps.iter().map(|step| step.words(&plan)));
-        for (step, words) in steps.iter().zip(&words) {
-            say(&format!("{}{words}\n", if options.dry_run { "would " } else { "" }))?;
+        let descriptions = Vec::from_iter(steps.iter().map(|step| step.describe(&plan)));
+        for (step, descriptions) in steps.iter().zip(&descriptions) {
+            say(&format!(
+                "{}{descriptions}\n",
+                if options.dry_run { "would " } else { "" }
+            ))?;
             if !options.dry_run {
-                step.take(&mut plan).await.map_err(again)?;
+                step.apply(&mut plan).await.map_err(with_rerun_hint)?;
             }
         }
         if verdict.is_ok() && options.dry_run {
             say(&format!("\n{}", plan.config.to_toml()))?;
         } else if verdict.is_ok() {
-            cluster::await_host(&plan).await.map_err(again)?;
+            cluster::await_host(&plan).await.map_err(with_rerun_hint)?;
             say(if steps.is_empty() { "nothing to do\n" } else { "" })?;
-            say(&farewell(&plan, command))?;
+            say(&closing_message(&plan, command))?;
         }
         if global.json {
             let changed = !steps.is_empty() && !options.dry_run;
-            output::print_json(&json!({ "changed": changed, "checks": report.checks, "steps": words }))?;
+            output::print_json(&json!({ "changed": changed, "checks": report.checks, "steps": descriptions }))?;
         }
         verdict
     })
 }
 
-fn again(failure: Failure) -> Failure {
+fn with_rerun_hint(failure: Failure) -> Failure {
     failure.add_hint("Run this command again when that is mended: it goes on where it has stopped.".to_string())
 }
 
-fn farewell(plan: &Plan, command: &SetupCommand) -> String {
+fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
     let host = &plan.host;
     let mut text = "\nThis host is set up. Allow these TCP ports in its firewall:\n".to_string();
     for port in plan.ports() {
@@ -181,7 +184,7 @@ fn farewell(plan: &Plan, command: &SetupCommand) -> String {
 
 pub(crate) fn doctor(global: &Global, args: &Doctor) -> Result<(), Failure> {
     let host = Host::new(global, args.scope.prefix.as_deref())?;
-    let plan = Plan::of(host).and_then(|plan| match plan.services().next() {
+    let plan = Plan::from_host(host).and_then(|plan| match plan.services().next() {
         Some(_) => Ok(plan),
         None => Err(Failure::usage("this host is not set up").hint("Run `cairn setup new` or `cairn setup join`.")),
     });
@@ -194,5 +197,5 @@ pub(crate) fn doctor(global: &Global, args: &Doctor) -> Result<(), Failure> {
         }
     };
     output::show(global.json, &json!({ "checks": report.checks }), || report.text())?;
-    report.verdict(Kind::Unhealthy, "this host needs care")
+    report.verdict(FailureKind::Unhealthy, "this host needs care")
 }

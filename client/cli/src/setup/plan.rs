@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cairn_api::MetaClient;
 use cairn_cli::config::{Config, ExportSection, MetaSection, MoverSection, NodeSection};
 use cairn_meta::Bootstrap;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Credential, Role, Roles};
 
 use super::Options;
@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub(super) credentials: BTreeMap<Service, Credential>,
     wanted: BTreeSet<Service>,
     /// True if this run creates a new cluster.
-    pub(super) founds: bool,
+    pub(super) creates_cluster: bool,
     pub(super) name: String,
     /// Number of this host's devices that the cluster reports as up, or `None` if the cluster has not been queried.
     pub(super) devices_up: Option<usize>,
@@ -66,7 +66,7 @@ fn roles_of(credential: &Credential) -> Roles {
 
 impl Plan {
     /// Creates a plan from the configuration and credentials that already exist on `host`.
-    pub(super) fn of(host: Host) -> Result<Plan, Failure> {
+    pub(super) fn from_host(host: Host) -> Result<Plan, Failure> {
         let config = match fs::read_to_string(host.config()) {
             Ok(text) => Config::parse(&host.config(), &text)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Config::default(),
@@ -90,7 +90,7 @@ impl Plan {
             before: config.clone(),
             config,
             credentials: BTreeMap::new(),
-            founds: false,
+            creates_cluster: false,
             devices_up: None,
             host,
         };
@@ -106,7 +106,7 @@ impl Plan {
 
     /// Extends the plan for `cairn setup new`: creates a cluster, with a metadata server and the services for `roles`
     /// on this host.
-    pub(super) fn found(&mut self, roles: &[Role]) -> Result<(), Failure> {
+    pub(super) fn create_cluster(&mut self, roles: &[Role]) -> Result<(), Failure> {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
             let wrong = || {
@@ -123,7 +123,7 @@ impl Plan {
             .filter(|_| has_joined || !self.has_metadata())
         {
             return Err(Failure::new(
-                Kind::Exists,
+                FailureKind::Exists,
                 format!("this host belongs to cluster {} already", own.cluster),
             )
             .hint(
@@ -131,7 +131,7 @@ impl Plan {
                  `cairn meta recover`.",
             ));
         }
-        self.founds = !self.has_metadata();
+        self.creates_cluster = !self.has_metadata();
         Ok(())
     }
 
@@ -155,7 +155,7 @@ impl Plan {
                 );
                 let hint = "A host serves one cluster: check the file. \
                             The guide's \"Install on three hosts\" says how to undo `cairn setup new`.";
-                return Err(Failure::new(Kind::Exists, what).hint(hint));
+                return Err(Failure::new(FailureKind::Exists, what).hint(hint));
             }
             if !meta.is_empty() {
                 file.meta = meta.to_vec();
@@ -182,7 +182,7 @@ impl Plan {
         self.take_name(options.name.as_deref())?;
         let ip = self.address(options.address)?;
         let at = |port| Some(SocketAddr::new(ip, port));
-        let join = !self.founds && !self.has_metadata();
+        let join = !self.creates_cluster && !self.has_metadata();
         let host = &self.host;
         let config = &mut self.config;
         for service in self.wanted.iter().filter(|service| !has(&self.before, **service)) {
@@ -253,12 +253,12 @@ impl Plan {
         Ok(())
     }
 
-    fn take_name(&mut self, told: Option<&str>) -> Result<(), Failure> {
-        if let Some(told) = told.filter(|told| *told != self.name) {
+    fn take_name(&mut self, given: Option<&str>) -> Result<(), Failure> {
+        if let Some(given) = given.filter(|given| *given != self.name) {
             if self.before.node.is_some() {
                 return Err(self.is_fixed("name", &self.name));
             }
-            self.name = told.to_string();
+            self.name = given.to_string();
         }
         let is_fit = |name: &str| {
             name.len() <= HOST_NAME_BYTES_MAX
@@ -281,13 +281,13 @@ impl Plan {
         ))
     }
 
-    fn address(&self, told: Option<IpAddr>) -> Result<IpAddr, Failure> {
+    fn address(&self, given: Option<IpAddr>) -> Result<IpAddr, Failure> {
         let own = self
             .ports()
             .iter()
             .map(|port| port.address.ip())
             .find(|ip| !ip.is_unspecified());
-        if let Some(own) = own.filter(|own| told.is_some_and(|told| told != *own)) {
+        if let Some(own) = own.filter(|own| given.is_some_and(|given| given != *own)) {
             return Err(self.is_fixed("address", &own.to_string()));
         }
         let towards = self
@@ -302,7 +302,7 @@ impl Plan {
                 .flatten()
                 .find_map(source_towards)
         };
-        own.or(told)
+        own.or(given)
             .or_else(routed)
             .filter(|ip| !ip.is_unspecified())
             .ok_or_else(|| {
@@ -345,12 +345,12 @@ impl Plan {
     /// Returns the address at which other hosts reach this host's metadata server or storage node. `None` for other
     /// services.
     pub(super) fn advertised(&self, service: Service) -> Option<String> {
-        let (told, listen) = match service {
+        let (given, listen) = match service {
             Service::Meta => self.config.meta.as_ref().map(|it| (&it.advertise, it.listen))?,
             Service::Node => self.config.node.as_ref().map(|it| (&it.advertise, it.listen))?,
             Service::Export | Service::Mover => return None,
         };
-        told.clone().or(listen.map(|listen| listen.to_string()))
+        given.clone().or(listen.map(|listen| listen.to_string()))
     }
 
     pub(super) fn devices(&self, config: &Config) -> Vec<PathBuf> {
@@ -363,8 +363,8 @@ impl Plan {
     }
 
     pub(super) fn meta_dir(&self) -> PathBuf {
-        let told = self.config.meta.as_ref().and_then(|meta| meta.dir.as_ref());
-        told.map_or(self.host.state().join("meta"), |dir| self.host.etc().join(dir))
+        let given = self.config.meta.as_ref().and_then(|meta| meta.dir.as_ref());
+        given.map_or(self.host.state().join("meta"), |dir| self.host.etc().join(dir))
     }
 
     pub(super) fn has_metadata(&self) -> bool {
@@ -390,7 +390,7 @@ impl Plan {
     /// including cached and configured ones.
     pub(super) fn addressed(&self, credential: &Credential) -> Credential {
         let mut credential = credential.clone();
-        crate::members::recall(&self.host.state(), &mut credential);
+        crate::members::load_cached(&self.host.state(), &mut credential);
         if !self.config.cluster.meta.is_empty() {
             credential.meta.clone_from(&self.config.cluster.meta);
         }

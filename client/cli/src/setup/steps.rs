@@ -8,7 +8,7 @@ use cairn_api::admin::CreatePrincipalRequest;
 use cairn_meta::Bootstrap;
 use cairn_ops::Failure;
 use cairn_proto::keys::{Roots, SecretKey};
-use cairn_trust::{Certificate, Credential, draw_key, secret_file, whole_file};
+use cairn_trust::{Certificate, Credential, atomic_file, generate_key, secret_file};
 
 use super::cluster::failed;
 use super::host::{Service, systemctl};
@@ -18,7 +18,7 @@ use crate::serve::meta::failure;
 pub(super) enum Step {
     Directory(PathBuf),
     Remove(PathBuf),
-    Found,
+    CreateCluster,
     Credential(Service),
     Token(PathBuf),
     Config,
@@ -46,7 +46,7 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
             .filter(|path| path.exists() && !plan.has_metadata())
             .map(Step::Remove),
     );
-    steps.extend(plan.founds.then_some(Step::Found));
+    steps.extend(plan.creates_cluster.then_some(Step::CreateCluster));
     let is_done = |service: &Service| {
         host.credential(*service).exists()
             && !host.staged_credential(*service).exists()
@@ -65,14 +65,14 @@ pub(super) fn missing(plan: &Plan) -> Vec<Step> {
         .map(|path| host.etc().join(path));
     steps.extend(token.filter(|path| !path.exists()).map(Step::Token));
     steps.extend((plan.config != plan.before).then_some(Step::Config));
-    let is_started = |service: &Service| host.is("active", *service) && host.is("enabled", *service);
+    let is_started = |service: &Service| host.is_in_state("active", *service) && host.is_in_state("enabled", *service);
     steps.extend(
         plan.services()
             .filter(|service| host.has_systemd && !is_started(service))
             .map(Step::Start),
     );
     let lacks_device = plan.config.node != plan.before.node || plan.devices_up < Some(plan.devices(&plan.config).len());
-    steps.extend((lacks_device && host.is("active", Service::Node)).then_some(Step::ReloadNode));
+    steps.extend((lacks_device && host.is_in_state("active", Service::Node)).then_some(Step::ReloadNode));
     steps
 }
 
@@ -81,12 +81,12 @@ fn unwritable(path: &Path) -> impl Fn(std::io::Error) -> Failure {
 }
 
 impl Step {
-    pub(super) fn words(&self, plan: &Plan) -> String {
+    pub(super) fn describe(&self, plan: &Plan) -> String {
         let config = plan.host.config();
         match self {
             Step::Directory(dir) => format!("create {}", dir.display()),
             Step::Remove(path) => format!("remove {}", path.display()),
-            Step::Found => format!("create a cluster in {}", plan.meta_dir().display()),
+            Step::CreateCluster => format!("create a cluster in {}", plan.meta_dir().display()),
             Step::Credential(service) => format!("write {}", plan.host.credential(*service).display()),
             Step::Token(path) => format!("write {}", path.display()),
             Step::Config if config.exists() => {
@@ -98,7 +98,7 @@ impl Step {
         }
     }
 
-    pub(super) async fn take(&self, plan: &mut Plan) -> Result<(), Failure> {
+    pub(super) async fn apply(&self, plan: &mut Plan) -> Result<(), Failure> {
         match self {
             Step::Directory(dir) => {
                 // The services must be able to traverse the directory, regardless of root's umask.
@@ -109,7 +109,7 @@ impl Step {
                     .map_err(unwritable(dir))
             }
             Step::Remove(path) => remove(path),
-            Step::Found => found(plan),
+            Step::CreateCluster => create_cluster(plan),
             Step::Credential(service) => install(plan, *service).await,
             Step::Token(path) => {
                 let halves = [(); 2].map(|()| format!("{:032x}", u128::from_le_bytes(*cairn_trust::random())));
@@ -120,7 +120,7 @@ impl Step {
                 if path.exists() {
                     fs::copy(&path, path.with_extension("toml.old")).map_err(unwritable(&path))?;
                 }
-                whole_file::write(&path, 0o644, &plan.config.to_toml()).map_err(unwritable(&path))
+                atomic_file::write(&path, 0o644, &plan.config.to_toml()).map_err(unwritable(&path))
             }
 
             Step::Start(service) => systemctl(&["enable"], *service)
@@ -134,7 +134,7 @@ impl Step {
 /// Creates a new cluster: first stages the credentials, then stores the metadata. With this order, stored metadata
 /// always has its key, and an installed key without metadata indicates data loss, which creating a new cluster must not
 /// hide.
-fn found(plan: &mut Plan) -> Result<(), Failure> {
+fn create_cluster(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
 
@@ -173,7 +173,7 @@ async fn install(plan: &mut Plan, service: Service) -> Result<(), Failure> {
 async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
     let path = plan.host.staged_key(service);
     if !path.exists() {
-        whole_file::write_bytes(&path, 0o600, draw_key().seed()).map_err(unwritable(&path))?;
+        atomic_file::write_bytes(&path, 0o600, generate_key().seed()).map_err(unwritable(&path))?;
     }
     let damaged = |_| Failure::failed(format!("{} is damaged: delete it", path.display()));
     let key = SecretKey::from_seed(secret_file::read(&path)?[..].try_into().map_err(damaged)?);

@@ -14,7 +14,7 @@ use cairn_proto::codec::Reader;
 use cairn_proto::ids::*;
 use cairn_proto::message::*;
 use cairn_proto::replication::GroupConfig;
-use cairn_proto::tasks::{Reply, TaskAnswer, VolumeViews};
+use cairn_proto::tasks::{Reply, TaskResponse, VolumeViews};
 use cairn_proto::units::BlockRange;
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::Connection;
@@ -122,7 +122,7 @@ impl Attacker {
         };
         let answer = self.runtime.block_on(self.meta.get_groups(request)).unwrap();
         (
-            answer.groups[0].read().unwrap(),
+            answer.groups[0].to_config().unwrap(),
             (&answer.views.unwrap()).try_into().unwrap(),
         )
     }
@@ -164,7 +164,7 @@ impl Attacker {
             number: self.number,
             table: views.table,
             proof: views.proof,
-            whole: vec![(GROUP, whole)],
+            synced_through: vec![(GROUP, whole)],
             wants_checkpoint: false,
         })
     }
@@ -437,7 +437,7 @@ fn its_false_snapshot_is_not_confirmed_and_harms_no_other(dev: &Dev, attacker: &
     let taking = std::thread::spawn(move || run(&mut command));
     let committed = wait_for(WHOLE_BOUND, || {
         let views = attacker.look().1;
-        let answer = TaskAnswer {
+        let answer = TaskResponse {
             volume,
             generation,
             number: views.last_number,

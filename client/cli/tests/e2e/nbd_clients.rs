@@ -172,9 +172,9 @@ fn shake_hands(socket: &mut UnixStream) -> std::io::Result<Option<(Negotiated, V
     loop {
         match handshake.poll_action() {
             Some(HandshakeAction::Send(bytes)) => socket.write_all(&bytes)?,
-            Some(HandshakeAction::ListBitmaps(_)) => handshake.bitmaps(&[]),
-            Some(HandshakeAction::ListExports) => handshake.catalogue(Ok(vec!["disk".to_string()])),
-            Some(HandshakeAction::Describe(name)) => handshake.description(match name.as_str() {
+            Some(HandshakeAction::ListBitmaps(_)) => handshake.supply_bitmaps(&[]),
+            Some(HandshakeAction::ListExports) => handshake.supply_exports(Ok(vec!["disk".to_string()])),
+            Some(HandshakeAction::Describe(name)) => handshake.supply_description(match name.as_str() {
                 "disk" => Ok(ExportInfo {
                     size: SIZE as u64,
                     read_only: false,

@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use cairn_api::{MetaClient, internal};
-use cairn_meta::backup::Backup;
-use cairn_proto::found::FoundVolume;
+use cairn_meta::metadata_backup::Backup;
 use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupIndex, Incarnation, TableRevision, VolumeId};
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::views::{StampedTable, TableStamp, ViewTable};
+use cairn_proto::volume_report::VolumeReport;
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{Ran, run};
@@ -404,7 +404,7 @@ async fn report_forgeries(dev: &Dev, incarnation: u64) {
     let real = state.groups_of(id).next().unwrap().1.config();
     // Above that of any repair worker since the backup.
     volume.generation = Generation::new(500).unwrap();
-    let found = FoundVolume {
+    let found = VolumeReport {
         volume: id,
         sealed: Generation::NONE,
         descriptor: Some(volume.descriptor(id, &liar.key, liar.cluster, state.incarnation())),

@@ -13,7 +13,7 @@ use cairn_testkit::process::run;
 use cairn_testkit::stamped::Stamped;
 use cairn_testkit::wait::wait_until;
 use cairn_testkit::{process, tools};
-use cairn_trust::{Credential, whole_file};
+use cairn_trust::{Credential, atomic_file};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -209,7 +209,7 @@ fn takes_a_log_a_filter_and_a_token(dev: &Dev, part: &str) {
     let second = "the-second-long-token";
     let token = dev.path().join("token");
     let log = dev.path().join(format!("log/{part}.log"));
-    whole_file::write(&token, 0o600, first).unwrap();
+    atomic_file::write(&token, 0o600, first).unwrap();
     let address = edit(dev, part, |config| {
         config.process.http_token_file = Some(token.clone());
         config.process.metrics.unwrap()
@@ -218,7 +218,7 @@ fn takes_a_log_a_filter_and_a_token(dev: &Dev, part: &str) {
     assert!(opens(address, first) && !opens(address, second));
 
     // With an error in the file the old token stays, but the log is rotated.
-    whole_file::write(&token, 0o600, second).unwrap();
+    atomic_file::write(&token, 0o600, second).unwrap();
     let meta = edit(dev, part, |config| {
         std::mem::replace(&mut config.cluster.meta, vec!["no port".into()])
     });

@@ -50,7 +50,7 @@ fn separate_node(dev: &Dev) -> SocketAddr {
 /// The thief knows the new root's public part, so it is the cluster that refuses.
 fn assert_old_key_opens_nothing(dev: &Dev, mut stolen: Credential, node: SocketAddr) {
     stolen.roots.0.push(load(dev, "operator.cairn").roots.newest());
-    let thief = Identity::new(&stolen.self_made(Role::Hypervisor).unwrap());
+    let thief = Identity::new(&stolen.self_issued(Role::Hypervisor).unwrap());
     for cluster_key in [stolen.cluster_key.clone(), None] {
         Credential {
             cluster_key,

@@ -164,7 +164,7 @@ impl Rig {
     fn wait_for_a_past(&self) {
         use cairn_api::admin::{GetLoadHistoryRequest, VolumeSelector};
         let credential = cairn_trust::Credential::load(self.cluster.credential(Part::Meta(1))).unwrap();
-        let meta = cairn_api::MetaClient::of(&credential.self_made(cairn_trust::Role::Operator).unwrap());
+        let meta = cairn_api::MetaClient::of(&credential.self_issued(cairn_trust::Role::Operator).unwrap());
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let uuid = self.json("node show node-1")["devices"][0]["uuid"].take();
         for (volume, device) in [

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_offsite::limits::FORMAT;
-use cairn_offsite::testing::{MemoryStore, SeededHost, Volume, finish, kek, new_store};
-use cairn_offsite::{ErrorKind, Group, Progress, Store, Uuid};
+use cairn_backup::limits::FORMAT;
+use cairn_backup::testing::{MemoryStore, SeededHost, Volume, finish, kek, new_store};
+use cairn_backup::{ErrorKind, Group, Progress, Store, Uuid};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_testkit::golden::Samples;
 
@@ -19,7 +19,7 @@ fn volume(level: u32) -> Volume {
     volume
 }
 
-fn back_up(store: &Store, number: u32) -> cairn_offsite::Result<()> {
+fn back_up(store: &Store, number: u32) -> cairn_backup::Result<()> {
     let mut request = volume(number).request(number.into());
     request.owner.tenant = Some("tenant".into());
     request.label.schedule = Some("nightly".into());

@@ -12,14 +12,14 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::store::api::WriteContent;
 use cairn_storage_node::store::inspect::inspect;
 use cairn_storage_node::store::{
-    Note, ScrubCursor, ScrubState, StoreLimits, StoreReply, StoreRequest, StoreState, Subject, Superblock,
+    Note, NoteSubject, ScrubCursor, ScrubState, StoreLimits, StoreReply, StoreRequest, StoreState, Superblock,
 };
 use cairn_storage_node::testing::store::content::{GROUP, contents, range};
 use cairn_storage_node::testing::store::formats::{decode_entry, decode_record, records_after};
 use cairn_storage_node::testing::store::model::Model;
 use cairn_storage_node::testing::store::rig::{Rig, formatted};
 use cairn_storage_node::testing::store::workload::Workload;
-use cairn_storage_node::testing::{Cut, Fault, MemoryDevice, Prng};
+use cairn_storage_node::testing::{Fault, MemoryDevice, PowerCut, Prng};
 use cairn_testkit::golden::{OF_THIS_LEVEL, Samples, accepted_values, facts};
 
 use crate::golden;
@@ -89,7 +89,7 @@ fn come_and_go(rig: &mut Rig) {
             range,
             version,
             content,
-            puts_back: false,
+            is_undo: false,
         });
     }
     rig.merge();
@@ -103,8 +103,8 @@ fn come_and_go(rig: &mut Rig) {
 }
 
 fn server_note(words: &'static str) -> StoreRequest {
-    StoreRequest::KeepNote {
-        subject: Subject::Server,
+    StoreRequest::PutNote {
+        subject: NoteSubject::Server,
         note: Note {
             bytes: words.into(),
             ..Note::default()
@@ -128,8 +128,8 @@ fn story(seed: u64) -> Rig {
     rig.call(server_note("node-1"));
     work(&mut rig, 20);
     let mut rig = open(rig.device);
-    for subject in [Subject::Cluster, Subject::Revoked(1)] {
-        rig.call(StoreRequest::KeepNote {
+    for subject in [NoteSubject::Cluster, NoteSubject::Revoked(1)] {
+        rig.call(StoreRequest::PutNote {
             subject,
             note: Note {
                 bytes: "note".into(),
@@ -141,7 +141,7 @@ fn story(seed: u64) -> Rig {
     come_and_go(&mut rig);
     rig.call(server_note("node-2"));
     rig.call(StoreRequest::SaveScrub { state: SCRUB });
-    rig.pass_time();
+    rig.advance_time();
     rig
 }
 
@@ -149,12 +149,12 @@ fn story(seed: u64) -> Rig {
 fn content(rig: &mut Rig) -> Vec<u8> {
     let model = Model::observe(rig).unwrap();
     let (epoch, role) = model.replica.unwrap();
-    let mut out = [epoch.0, role.into(), model.seal.into(), model.whole.to_bits()]
+    let mut out = [epoch.0, role.into(), model.seal.into(), model.synced_through.to_bits()]
         .map(u64::to_le_bytes)
         .concat();
     model.table.unwrap().encode(&mut out);
     model.notes.values().for_each(|note| out.extend(&note.bytes));
-    out.extend(rig.store.note(Subject::Server).iter().flat_map(|note| &note.bytes));
+    out.extend(rig.store.note(NoteSubject::Server).iter().flat_map(|note| &note.bytes));
     let mut cursor = Some(Cursor::default());
     while let Some(from) = cursor {
         let list = StoreRequest::Collect {
@@ -282,21 +282,21 @@ fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
         rig.settle();
         assert!(matches!(rig.call(server_note("early")), StoreReply::Failed(_)));
         rig.store.raise_level(rig.now, Level(2));
-        while rig.store.note(Subject::Server).is_none() {
+        while rig.store.note(NoteSubject::Server).is_none() {
             rig.submit(server_note("node-1"));
             assert!(rig.step());
         }
         rig.store.raise_level(rig.now, Level::FIRST);
-        rig.pass_time();
+        rig.advance_time();
         assert_eq!(levels(&rig.device), [Level(2); 3], "a level never falls");
-        for moment in rig.take_moments() {
-            for cut in (0..8).map(Cut::Blocks).chain([Cut::Torn]) {
+        for moment in rig.take_crash_points() {
+            for cut in (0..8).map(PowerCut::Blocks).chain([PowerCut::Torn]) {
                 let mut device = moment.device.clone();
                 device.power_cut_as(cut, &mut rig.prng);
                 let found = levels(&device);
                 let after = open(device);
                 assert_eq!(after.store.state(), StoreState::Open);
-                assert!(after.store.note(Subject::Server).is_none() || found == [Level(2); 3]);
+                assert!(after.store.note(NoteSubject::Server).is_none() || found == [Level(2); 3]);
                 assert_eq!(levels(&after.device), [found.into_iter().max().unwrap(); 3]);
             }
         }

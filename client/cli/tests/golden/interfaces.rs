@@ -1,7 +1,7 @@
 //! What other programs, and other versions, know by name or number. It may only grow.
 
 use cairn_api::{Code, ProblemCode};
-use cairn_ops::Kind;
+use cairn_ops::FailureKind;
 
 use crate::golden;
 
@@ -40,7 +40,7 @@ fn the_api_keeps_its_calls_fields_and_values() {
 
 #[test]
 fn codes_and_metrics_keep_their_names() {
-    use Kind::*;
+    use FailureKind::*;
     let exits = [
         Failed,
         Usage,

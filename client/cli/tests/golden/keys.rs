@@ -1,6 +1,6 @@
 //! Credentials, wrapped keys, and what is computed from the blocks of a guest.
 
-use cairn_crypt::{Kek, Owner, VolumeKey, Wrapping};
+use cairn_crypt::{Kek, KeyOwner, VolumeKey, WrappedKey};
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::keys::Fingerprint;
@@ -13,7 +13,7 @@ use crate::golden;
 
 #[test]
 fn keys_are_written_and_read_as_before() {
-    let owner = Owner {
+    let owner = KeyOwner {
         cluster: CLUSTER,
         volume: VolumeId(7),
     };
@@ -28,7 +28,7 @@ fn keys_are_written_and_read_as_before() {
         ("key file", kek.to_hex().as_bytes().to_vec()),
         (
             "wrapped key",
-            Wrapping::new(&key, owner, &kek, "ticket".into(), [3; 12]).encode(),
+            WrappedKey::new(&key, owner, &kek, "ticket".into(), [3; 12]).encode(),
         ),
         (
             "checksum of an encrypted block",
@@ -43,7 +43,7 @@ fn keys_are_written_and_read_as_before() {
             revoked::keys_on(&kept["revoked keys"], &credential.roots, CLUSTER),
             gone
         );
-        let wrapping = Wrapping::decode(&kept["wrapped key"]);
+        let wrapping = WrappedKey::decode(&kept["wrapped key"]);
         let kek = Kek::from_hex(&kept["key file"]);
         let mut read = [0; BLOCK_BYTES];
         wrapping

@@ -5,27 +5,27 @@ use std::path::Path;
 use std::time::Duration;
 
 use cairn_meta::AuditChain;
-use cairn_meta::backup::Backup;
 use cairn_meta::log::LogStore as _;
 use cairn_meta::log::sled::SledLogStore;
+use cairn_meta::metadata_backup::Backup;
 use cairn_meta::raft::message::{decode_message, encode_message};
 use cairn_meta::state::State;
 use cairn_meta::state::command::Logged;
-use cairn_meta::state::samples::{self, Facts, without_events};
+use cairn_meta::state::samples::{self, SchemaFacts, without_events};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
 use cairn_testkit::golden::{Samples, facts};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::stamped::Stamped;
 use cairn_testkit::wait::wait_for;
-use cairn_trust::whole_file;
+use cairn_trust::atomic_file;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use crate::golden;
 
 #[test]
 fn commands_are_written_as_before_and_name_the_level_that_brought_them() {
-    let mut layouts = Facts::new();
+    let mut layouts = SchemaFacts::new();
     let commands = samples::commands(&mut layouts);
     let mut written = facts(layouts);
     written.extend(
@@ -44,7 +44,7 @@ fn commands_are_written_as_before_and_name_the_level_that_brought_them() {
 
 #[test]
 fn the_state_is_written_as_each_level_wrote_it() {
-    let mut layouts = Facts::new();
+    let mut layouts = SchemaFacts::new();
     let mut written = Samples::new();
     for level in (1..=FEATURE_LEVEL.0).map(Level) {
         written.insert(
@@ -197,7 +197,7 @@ fn the_files_of_a_server_of_each_level_are_read() {
         let dir = dir.path();
         for (name, bytes) in &files {
             fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
-            whole_file::write_bytes(&dir.join(name), 0o600, bytes).unwrap();
+            atomic_file::write_bytes(&dir.join(name), 0o600, bytes).unwrap();
         }
         assert!(AuditChain::verify(&dir.join("audit"), None).unwrap().is_from_start);
         // A program refuses the metadata of older levels.

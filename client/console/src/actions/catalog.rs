@@ -1,6 +1,6 @@
 //! Catalog of all console actions, each with its form fields and the `cairn` command that it runs.
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 
 use crate::params::Params;
 
@@ -19,7 +19,7 @@ pub(super) struct Action {
     pub(super) fields: &'static [Field],
     /// Page to redirect to after success. That page shows the object named in the form field `name` if there is one,
     /// otherwise the action's subject.
-    pub(super) then: &'static str,
+    pub(super) redirect_to: &'static str,
     /// If true, the form previews what would become unavailable and requires typing the subject's name to confirm.
     pub(super) is_dangerous: bool,
 }
@@ -27,7 +27,7 @@ pub(super) struct Action {
 #[rustfmt::skip]
 const ALL: &[Action] = &[
     Action {
-        id: "create", label: "Create volume", call: "CreateVolume", then: "volume", is_dangerous: false,
+        id: "create", label: "Create volume", call: "CreateVolume", redirect_to: "volume", is_dangerous: false,
         about: "A volume takes space only as it is written. The volume of a tenant is called `TENANT/NAME`.",
         command: "volume create {name} {size} --replicas={replicas} --profile={profile}",
         fields: &[
@@ -36,33 +36,33 @@ const ALL: &[Action] = &[
         ],
     },
     Action {
-        id: "resize", label: "Resize", call: "ResizeVolume", then: "volume", is_dangerous: false,
+        id: "resize", label: "Resize", call: "ResizeVolume", redirect_to: "volume", is_dangerous: false,
         about: "A volume can grow while it is in use. It can't become smaller.",
         command: "volume resize {on} {size}", fields: &[("size", "New size, or what to add", "+5GiB")],
     },
     Action {
-        id: "snapshot", label: "Snapshot", call: "CreateSnapshots", then: "volume", is_dangerous: false,
+        id: "snapshot", label: "Snapshot", call: "CreateSnapshots", redirect_to: "volume", is_dangerous: false,
         about: "A snapshot keeps the present content. The guest goes on.",
         command: "snapshot create {on}@{snapshot} --expire={expire}",
         fields: &[("snapshot", "Name of the snapshot", "monday"), ("expire", "Delete it after", "7d")],
     },
     Action {
-        id: "back-up", label: "Back up", call: "CreateBackups", then: "backups", is_dangerous: false,
+        id: "back-up", label: "Back up", call: "CreateBackups", redirect_to: "backups", is_dangerous: false,
         about: "A mover uploads what has changed since the last backup. The guest goes on.",
         command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Store, if there are several", "")],
     },
     Action {
-        id: "cancel-job", label: "Cancel job", call: "CancelJob", then: "backups", is_dangerous: false,
+        id: "cancel-job", label: "Cancel job", call: "CancelJob", redirect_to: "backups", is_dangerous: false,
         about: "The job ends. A restore leaves no volume, and a schedule tries again later.",
         command: "backup cancel {on}", fields: &[],
     },
     Action {
-        id: "clone", label: "Clone", call: "CloneVolume", then: "volume", is_dangerous: false,
+        id: "clone", label: "Clone", call: "CloneVolume", redirect_to: "volume", is_dangerous: false,
         about: "A clone is ready at once. It reads from the snapshot whatever it has not written itself.",
         command: "volume clone {on} {name}", fields: &[("name", "Name of the new volume", "vm2")],
     },
     Action {
-        id: "limit", label: "Limit", call: "SetVolumeLimits", then: "volume", is_dangerous: false,
+        id: "limit", label: "Limit", call: "SetVolumeLimits", redirect_to: "volume", is_dangerous: false,
         about: "An empty field stays as it is, and 0 removes a value. A running guest follows within seconds.",
         command: "volume limit {on} --iops={iops} --mib={mib} --floor-iops={floor} --weight={weight}",
         fields: &[
@@ -71,63 +71,63 @@ const ALL: &[Action] = &[
         ],
     },
     Action {
-        id: "evict", label: "Evict", call: "EvictVolume", then: "volume", is_dangerous: true,
+        id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume", is_dangerous: true,
         about: "The guest loses the disk for good, and gets I/O errors. The next guest may start at once.",
         command: "volume evict {on} --yes", fields: &[],
     },
     Action {
-        id: "delete", label: "Delete", call: "TrashVolume", then: "volumes", is_dangerous: true,
+        id: "delete", label: "Delete", call: "TrashVolume", redirect_to: "volumes", is_dangerous: true,
         about: "The volume and its snapshots go into the trash.",
         command: "volume delete {on} --yes", fields: &[],
     },
     Action {
-        id: "restore", label: "Restore", call: "RestoreVolume", then: "volumes", is_dangerous: false,
+        id: "restore", label: "Restore", call: "RestoreVolume", redirect_to: "volumes", is_dangerous: false,
         about: "The volume with this id comes back from the trash, with its snapshots.",
         command: "trash restore --id={on} --name={name}", fields: &[("name", "Another name", "")],
     },
     Action {
-        id: "maintain", label: "Maintain", call: "SetMaintenance", then: "node", is_dangerous: true,
+        id: "maintain", label: "Maintain", call: "SetMaintenance", redirect_to: "node", is_dangerous: true,
         about: "The node may be away for a while, without a rebuild or an alert.",
         command: "node maintenance {on} {time}", fields: &[("time", "For at most", "2h")],
     },
     Action {
-        id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", then: "node", is_dangerous: false,
+        id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", redirect_to: "node", is_dangerous: false,
         about: "If the node is down, that counts as a problem again.",
         command: "node maintenance {on} --end", fields: &[],
     },
     Action {
-        id: "drain-node", label: "Drain", call: "DrainNode", then: "node", is_dangerous: true,
+        id: "drain-node", label: "Drain", call: "DrainNode", redirect_to: "node", is_dangerous: true,
         about: "The node serves on while its replicas are made elsewhere. It gets no new ones.",
         command: "node drain {on} --yes", fields: &[],
     },
     Action {
-        id: "undrain-node", label: "Undrain", call: "DrainNode", then: "node", is_dangerous: false,
+        id: "undrain-node", label: "Undrain", call: "DrainNode", redirect_to: "node", is_dangerous: false,
         about: "The node may hold replicas again.",
         command: "node undrain {on}", fields: &[],
     },
     Action {
-        id: "scrub", label: "Scrub", call: "ScrubDevices", then: "node", is_dangerous: false,
+        id: "scrub", label: "Scrub", call: "ScrubDevices", redirect_to: "node", is_dangerous: false,
         about: "The node reads and checks all that its devices hold.",
         command: "node scrub {on}", fields: &[],
     },
     Action {
-        id: "drain-device", label: "Drain", call: "DrainDevice", then: "device", is_dangerous: true,
+        id: "drain-device", label: "Drain", call: "DrainDevice", redirect_to: "device", is_dangerous: true,
         about: "The replicas of the device are made elsewhere. It gets no new ones.",
         command: "device drain {on} --yes", fields: &[],
     },
     Action {
-        id: "undrain-device", label: "Undrain", call: "DrainDevice", then: "device", is_dangerous: false,
+        id: "undrain-device", label: "Undrain", call: "DrainDevice", redirect_to: "device", is_dangerous: false,
         about: "The device may hold replicas again.",
         command: "device undrain {on}", fields: &[],
     },
     Action {
-        id: "mute", label: "Mute", call: "MuteProblem", then: "problems", is_dangerous: false,
+        id: "mute", label: "Mute", call: "MuteProblem", redirect_to: "problems", is_dangerous: false,
         about: "A muted problem raises no alert. The mute ends early if the problem gets worse.",
         command: "health mute {on} {time} --why {why}",
         fields: &[("time", "For", "4h"), ("why", "Why", "a new disk is ordered")],
     },
     Action {
-        id: "unmute", label: "Unmute", call: "UnmuteProblem", then: "problems", is_dangerous: false,
+        id: "unmute", label: "Unmute", call: "UnmuteProblem", redirect_to: "problems", is_dangerous: false,
         about: "The problem counts again.",
         command: "health unmute {on}", fields: &[],
     },
@@ -137,7 +137,7 @@ impl Action {
     pub(super) fn find(id: &str) -> Result<&'static Action, Failure> {
         ALL.iter()
             .find(|it| it.id == id)
-            .ok_or_else(|| Failure::new(Kind::NotFound, "there is no such action"))
+            .ok_or_else(|| Failure::new(FailureKind::NotFound, "there is no such action"))
     }
 
     pub(super) fn needs(&self, key: &str) -> bool {
@@ -146,7 +146,7 @@ impl Action {
 
     /// Expands the command template into arguments for `cairn`, looking up each placeholder with `value`. A value is
     /// never split into several arguments.
-    pub(super) fn words(&self, value: impl Fn(&str) -> String) -> Vec<String> {
+    pub(super) fn expand(&self, value: impl Fn(&str) -> String) -> Vec<String> {
         let word = |pattern: &str| {
             let parts = pattern.split(['{', '}']).enumerate();
             let word =
@@ -166,10 +166,10 @@ impl Action {
             return Err(Failure::usage(format!("`{value}` begins with a dash: leave that out")));
         }
         if self.is_dangerous && form.get("confirm") != form.get("on") {
-            return Err(Failure::new(Kind::Refused, "not confirmed: nothing was changed")
+            return Err(Failure::new(FailureKind::Refused, "not confirmed: nothing was changed")
                 .hint(format!("Type `{}`.", form.get("on"))));
         }
-        Ok(self.words(|key| form.get(key).to_string()))
+        Ok(self.expand(|key| form.get(key).to_string()))
     }
 }
 
@@ -183,6 +183,6 @@ pub fn examples() -> Vec<(&'static str, Vec<String>)> {
         (None, _) => "12345678",
     };
     ALL.iter()
-        .map(|it| (it.call, it.words(|key| example(it, key).to_string())))
+        .map(|it| (it.call, it.expand(|key| example(it, key).to_string())))
         .collect()
 }

@@ -5,30 +5,30 @@ use cairn_ops::Failure;
 use maud::{Markup, html};
 
 use super::{Action, command_line};
+use crate::cache::PageContext;
 use crate::layout::Page;
 use crate::limits::{GLANCE_MAX, LONG_WAIT};
 use crate::pages::{find_device, find_node};
 use crate::params::link;
-use crate::source::Visit;
 use crate::text;
 use crate::widgets::*;
 
 /// Renders the button for the action `id` on the subject `on`, or nothing if the credential's roles do not allow the
 /// action.
-pub(crate) fn button(visit: &Visit<'_>, id: &str, on: &str) -> Markup {
+pub(crate) fn button(visit: &PageContext<'_>, id: &str, on: &str) -> Markup {
     let action = Action::find(id).expect("pages name only actions of the catalog");
-    html! { @if visit.may(action.call) {
+    html! { @if visit.is_allowed(action.call) {
         a.button.action.primary[id == "create"] href=(link("do", &[("what", id), ("on", on)])) { (action.label) }
     } }
 }
 
-pub(crate) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(crate) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let action = Action::find(visit.params.get("what"))?;
-    visit.need(action.call)?;
+    visit.require(action.call)?;
     Ok(render(visit, action, None).await)
 }
 
-pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<Failure>) -> Page {
+pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Option<Failure>) -> Page {
     let sent = &visit.params;
     let on = visit.params.get("on");
     let title = format!("{} {on}", action.label);
@@ -38,19 +38,19 @@ pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<F
         true => Some(preview(visit, action, on).await.unwrap_or_else(|why| failure(&why))),
         false => None,
     };
-    let words = action.words(|key| match sent.get(key) {
+    let args = action.expand(|key| match sent.get(key) {
         "" if action.needs(key) => key.to_uppercase(),
         value => value.to_string(),
     });
     let back = if on.is_empty() {
         "volumes".to_string()
     } else {
-        link(action.then, &[("name", on.split('@').next().unwrap_or(on))])
+        link(action.redirect_to, &[("name", on.split('@').next().unwrap_or(on))])
     };
     let body = html! { div.narrow {
         (heading(&title, prose(action.about), ""))
         @if let Some(refusal) = refusal {
-            div.banner.bad id="refusal" role="alert" { samp { (refusal.what) "\n" (refusal.hint.unwrap_or_default()) } }
+            div.banner.bad id="refusal" role="alert" { samp { (refusal.message) "\n" (refusal.hint.unwrap_or_default()) } }
         }
         @if let Some(preview) = preview { (card("What would stop", "", preview)) }
         form.card id="form" method="post" action="do" autocomplete="off" spellcheck="false" {
@@ -65,7 +65,7 @@ pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<F
                 span { "Type " code { (on) } " to confirm" }
                 input name="confirm" required autofocus[action.fields.is_empty()];
             } }
-            div.field.wide { "The same as a command" pre id="command" { (command_line(&words)) } }
+            div.field.wide { "The same as a command" pre id="command" { (command_line(&args)) } }
             div.tools.wide {
                 button.primary.danger[action.is_dangerous] { (action.label) } a.button href=(back) { "Cancel" }
             }
@@ -77,9 +77,9 @@ pub(super) async fn render(visit: &Visit<'_>, action: &Action, refusal: Option<F
     }
 }
 
-async fn preview(visit: &Visit<'_>, action: &Action, on: &str) -> Result<Markup, Failure> {
+async fn preview(visit: &PageContext<'_>, action: &Action, on: &str) -> Result<Markup, Failure> {
     let mut request = ExplainStopRequest::default();
-    match action.then {
+    match action.redirect_to {
         "node" => request.node_ids = vec![find_node(&*visit.nodes().await?, on)?.id],
         "device" => request.device = Some(find_device(&*visit.nodes().await?, on)?.uuid.clone()),
         _ => {
@@ -93,20 +93,20 @@ async fn preview(visit: &Visit<'_>, action: &Action, on: &str) -> Result<Markup,
     }
     // Bypass the cache: an operator may power off a host based on this response.
     let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
-    let answer = meta.explain_stop(request).await;
-    let answer = answer.map_err(|error| Failure::of_meta("find out what would stop", &meta.endpoints(), &error))?;
-    let names = answer
+    let response = meta.explain_stop(request).await;
+    let response = response.map_err(|error| Failure::of_meta("find out what would stop", &meta.endpoints(), &error))?;
+    let names = response
         .guests
         .iter()
         .map(|it| it.guest.as_ref().unwrap_or(&it.volume).clone())
         .collect();
     Ok(html! { dl {
-        (fact("Volumes that would stop", affected("bad", answer.stopped)))
-        (fact("With one replica left", affected("warn", answer.one_replica_left)))
-        (fact("Guests on its host", affected("warn", Some(VolumeNames { count: answer.guest_count, names }))))
-        @if answer.metadata_stops { (fact("Metadata servers", badge("bad", "no majority without its host"))) }
-        (fact("In maintenance, so counted too", answer.in_maintenance.join(", ")))
-        @if answer.some_unknown { (fact("Unknown", "devices that the new leader has not heard count as stopped")) }
+        (fact("Volumes that would stop", affected("bad", response.stopped)))
+        (fact("With one replica left", affected("warn", response.one_replica_left)))
+        (fact("Guests on its host", affected("warn", Some(VolumeNames { count: response.guest_count, names }))))
+        @if response.metadata_stops { (fact("Metadata servers", badge("bad", "no majority without its host"))) }
+        (fact("In maintenance, so counted too", response.in_maintenance.join(", ")))
+        @if response.some_unknown { (fact("Unknown", "devices that the new leader has not heard count as stopped")) }
     } })
 }
 

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use catalog::Action;
 pub use catalog::examples;
 pub(crate) use form::{button, page};
@@ -19,21 +19,21 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use crate::cache::PageContext;
 use crate::layout::{self, Page};
 use crate::limits::{COMMAND_TIMEOUT, COMMANDS_MAX, OUTCOME_LIFETIME, OUTCOMES_MAX};
 use crate::params::link;
-use crate::source::Visit;
 use crate::{Config, lock};
 
 /// Runs the `cairn` commands of console actions, with limited concurrency, and keeps the output of the most recent
 /// ones.
 pub(crate) struct Runner {
-    turns: Semaphore,
+    permits: Semaphore,
     outcomes: Mutex<VecDeque<(u64, Instant, Markup)>>,
 }
 
-fn command_line(words: &[String]) -> String {
-    words.iter().fold("cairn".to_string(), |line, word| {
+fn command_line(args: &[String]) -> String {
+    args.iter().fold("cairn".to_string(), |line, word| {
         line + " " + &cairn_proto::shell::quote(word)
     })
 }
@@ -41,7 +41,7 @@ fn command_line(words: &[String]) -> String {
 impl Runner {
     pub(crate) fn new() -> Runner {
         Runner {
-            turns: Semaphore::new(COMMANDS_MAX),
+            permits: Semaphore::new(COMMANDS_MAX),
             outcomes: Mutex::default(),
         }
     }
@@ -56,14 +56,14 @@ impl Runner {
         found.map(|it| it.2.clone()).unwrap_or_default()
     }
 
-    /// Runs `cairn` with the arguments `words`. On success, stores its output and returns the id with which `outcome`
+    /// Runs `cairn` with the arguments `args`. On success, stores its output and returns the id with which `outcome`
     /// retrieves it.
-    async fn run(&self, config: &Config, words: &[String]) -> Result<u64, Failure> {
+    async fn run(&self, config: &Config, args: &[String]) -> Result<u64, Failure> {
         let _turn = self
-            .turns
+            .permits
             .try_acquire()
             .map_err(|_| Failure::failed("too many actions are under way: try again"))?;
-        let line = command_line(words);
+        let line = command_line(args);
         tracing::info!(command = ?line, "running an action");
         let mut command = Command::new(&config.program);
         command
@@ -71,7 +71,7 @@ impl Runner {
             .args(&config.options)
             .arg("--meta")
             .arg(config.meta.endpoints().join(","));
-        command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
         let ran = timeout(COMMAND_TIMEOUT, command.output()).await.map_err(|_| {
             Failure::failed("the command has not ended in time")
                 .hint("It may have been done all the same: look before you ask again.")
@@ -82,8 +82,8 @@ impl Runner {
             .to_string();
         match ran.status.code() {
             Some(0) => {}
-            Some(code) if code == i32::from(Kind::Denied.exit_code()) => {
-                return Err(Failure::new(Kind::Denied, printed));
+            Some(code) if code == i32::from(FailureKind::Denied.exit_code()) => {
+                return Err(Failure::new(FailureKind::Denied, printed));
             }
             Some(_) => return Err(Failure::failed(printed)),
             None => return Err(Failure::failed(format!("the command has ended with {}", ran.status))),
@@ -99,7 +99,7 @@ impl Runner {
 
 /// Handles a submitted action form by running its command. Roles are not checked here: the metadata servers reject
 /// unauthorised requests and record them in the audit log.
-pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
+pub(crate) async fn submit(visit: &PageContext<'_>) -> Response {
     let console = visit.console;
     let sent = &visit.params;
     let action = match Action::find(sent.get("what")) {
@@ -109,7 +109,7 @@ pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
     let ran = async { console.runner.run(&console.config, &action.arguments(sent)?).await }.await;
     match ran {
         Ok(number) => {
-            console.source.note_change();
+            console.cache.invalidate();
             let name = match (
                 sent.get("name"),
                 &console.config.meta.identity().key().claims.tenants[..],
@@ -122,9 +122,13 @@ pub(crate) async fn submit(visit: &Visit<'_>) -> Response {
                     _ => name.to_string(),
                 },
             };
-            Redirect::to(&link(action.then, &[("name", &name), ("done", &number.to_string())])).into_response()
+            Redirect::to(&link(
+                action.redirect_to,
+                &[("name", &name), ("done", &number.to_string())],
+            ))
+            .into_response()
         }
-        Err(failure) if failure.kind == Kind::Denied => layout::render(visit, Page::failed(failure)),
+        Err(failure) if failure.kind == FailureKind::Denied => layout::render(visit, Page::failed(failure)),
         Err(failure) => {
             let page = form::render(visit, action, Some(failure)).await;
             layout::render(

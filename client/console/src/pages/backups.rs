@@ -7,13 +7,13 @@ use cairn_ops::Failure;
 use maud::{Markup, html};
 
 use crate::actions::button;
+use crate::cache::{PageContext, QueryResult};
 use crate::layout::Page;
 use crate::limits::{GLANCE_MAX, ROWS_MAX};
-use crate::source::{Known, Visit};
 use crate::text::{self, bytes};
 use crate::widgets::*;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let (stores, series, open, recent) =
         tokio::join!(visit.stores(), visit.series(""), visit.jobs(true), visit.jobs(false));
     let stores = stores?;
@@ -53,9 +53,9 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the "Backups" card for a volume's page.
-pub(super) fn of_volume(series: &Known<ListSeriesResponse>) -> Markup {
-    html! { @if let Ok(answer) = series {
-        @let rows = html! { @for it in &answer.series { tr { (series_cells(it)) } } };
+pub(super) fn of_volume(series: &QueryResult<ListSeriesResponse>) -> Markup {
+    html! { @if let Ok(response) = series {
+        @let rows = html! { @for it in &response.series { tr { (series_cells(it)) } } };
         (card("Backups", "", table(&["Store", "Last backup", "State"], "The volume has no backup in a store.", rows)))
     } }
 }
@@ -74,7 +74,7 @@ fn series_cells(it: &Series) -> Markup {
 }
 
 /// Renders the table of backup jobs: running jobs, the next queued ones and the most recently finished ones.
-fn jobs(visit: &Visit<'_>, open: &[Job], recent: &[Job]) -> Markup {
+fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Markup {
     let with = |state| open.iter().rev().filter(move |it| it.state() == state);
     let has_ended = |it: &&Job| it.ended_unix_ms.is_some() && open.iter().all(|open| open.id != it.id);
     let shown = with(JobState::Running)
@@ -89,7 +89,7 @@ fn jobs(visit: &Visit<'_>, open: &[Job], recent: &[Job]) -> Markup {
     )
 }
 
-fn job(visit: &Visit<'_>, it: &Job) -> Markup {
+fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
     let tone = match it.state() {
         JobState::Done => "good",
         JobState::Failed => "bad",

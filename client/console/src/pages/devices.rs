@@ -6,11 +6,11 @@ use maud::{Markup, html};
 
 use super::{not_found, problems};
 use crate::actions::button;
+use crate::cache::PageContext;
 use crate::chart::charts;
 use crate::layout::Page;
 use crate::limits::{LARGE_TILES_MAX, ROWS_MAX, TILES_MAX};
 use crate::params::link;
-use crate::source::Visit;
 use crate::text::{self, bytes, count};
 use crate::widgets::*;
 
@@ -43,13 +43,13 @@ fn is_present(device: &Device) -> bool {
 }
 
 /// Returns the location of `node` as room, rack and host. Levels that are not set are empty.
-fn place(node: &Node) -> [&str; 3] {
+fn location(node: &Node) -> [&str; 3] {
     node.location
         .as_ref()
         .map_or([""; 3], |it| [it.room.as_str(), it.rack.as_str(), it.host.as_str()])
 }
 
-fn place_text(levels: &[&str]) -> String {
+fn location_text(levels: &[&str]) -> String {
     let named = ["Room", "Rack", "Host"]
         .iter()
         .zip(levels)
@@ -65,7 +65,7 @@ fn node_state(node: &Node) -> Markup {
     }
 }
 
-pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn grid(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let (all, loads) = tokio::join!(visit.nodes(), visit.device_loads());
     let all = all?;
     let loads = loads.unwrap_or_default();
@@ -76,7 +76,7 @@ pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
     for node in all
         .nodes
         .iter()
-        .filter(|it| it.name.contains(wanted) || place(it).contains(&wanted))
+        .filter(|it| it.name.contains(wanted) || location(it).contains(&wanted))
     {
         tiles.extend(
             node.devices
@@ -88,9 +88,9 @@ pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
             tiles.push((node, None));
         }
     }
-    tiles.sort_by_key(|&(node, device)| (place(node), node.id, device.map(Device::path)));
+    tiles.sort_by_key(|&(node, device)| (location(node), node.id, device.map(Device::path)));
     let (shown, pager) = paged(params, &tiles, TILES_MAX);
-    let racks = shown.chunk_by(|a, b| place(a.0)[..2] == place(b.0)[..2]);
+    let racks = shown.chunk_by(|a, b| location(a.0)[..2] == location(b.0)[..2]);
     let bounds = if by_latency {
         SHADES_US.map(text::latency)
     } else {
@@ -103,13 +103,13 @@ pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
     let body = html! {
         (heading("Devices", count(tiles.iter().filter(|it| it.1.is_some()).count() as u64, "device"), tools))
         @for rack in racks { section.rack.small[tiles.len() > LARGE_TILES_MAX] {
-            h2 { (place_text(&place(rack[0].0)[..2])) }
+            h2 { (location_text(&location(rack[0].0)[..2])) }
             @for own in rack.chunk_by(|a, b| a.0.id == b.0.id) { div.card {
                 @let node = own[0].0;
                 header {
                     div {
-                        (named("node", &node.name)) @if place(node)[2] != node.name {
-                            span.dim { " on " (place(node)[2]) }
+                        (named("node", &node.name)) @if location(node)[2] != node.name {
+                            span.dim { " on " (location(node)[2]) }
                         }
                     }
                     div { (node_state(node)) }
@@ -132,7 +132,9 @@ pub(super) async fn grid(visit: &Visit<'_>) -> Result<Page, Failure> {
 
 fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Markup {
     let percent = text::percent(device.used_bytes, device.capacity_bytes);
-    let io = load.map(|it| text::both(it.read, it.write)).unwrap_or_default();
+    let io = load
+        .map(|it| text::combined_load(it.read, it.write))
+        .unwrap_or_default();
     let (value, shades, figure) = match by_latency {
         true => (io.mean_us, SHADES_US, text::latency(io.mean_us)),
         false => (percent, SHADES_PERCENT, format!("{percent} %")),
@@ -153,7 +155,7 @@ fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Markup 
     } }
 }
 
-pub(super) async fn node(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn node(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let (all, loads) = tokio::join!(visit.nodes(), visit.device_loads());
     let all = all?;
     let loads = loads.unwrap_or_default();
@@ -168,7 +170,7 @@ pub(super) async fn node(visit: &Visit<'_>) -> Result<Page, Failure> {
     let rows = html! { @for it in shown { tr {
         td { (device_link(&it.uuid)) } td.long.mono.dim { (it.path()) } td { (state(it.state())) }
         td.num { (bytes(it.used_bytes)) span.dim { " of " (bytes(it.capacity_bytes)) } }
-        (load_cells(loads.get(&it.uuid).map(|it| text::both(it.read, it.write))))
+        (load_cells(loads.get(&it.uuid).map(|it| text::combined_load(it.read, it.write))))
     } } };
     let headings = ["Device", "Path", "State", ">Used", ">IOPS", ">Bandwidth", ">Latency"];
     let details = html! { dl {
@@ -180,7 +182,7 @@ pub(super) async fn node(visit: &Visit<'_>) -> Result<Page, Failure> {
         (fact("Labels", html! { @for (key, value) in &node.labels { span.tag { (key) "=" (value) } } }))
     } };
     let body = html! {
-        (heading(name, html! { (node_state(node)) " " (place_text(&place(node))) }, tools))
+        (heading(name, html! { (node_state(node)) " " (location_text(&location(node))) }, tools))
         (problems::about(visit, &Vec::from_iter(node.devices.iter().map(|it| it.uuid.as_str()).chain([name]))))
         (card("Devices", "", html! { (table(&headings, "The node has no device.", rows)) (pager) }))
         div.columns { (card("Details", "", details)) }
@@ -188,7 +190,7 @@ pub(super) async fn node(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Devices", name, body))
 }
 
-pub(super) async fn device(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn device(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let all = visit.nodes().await?;
     let device = find_device(&all, visit.params.get("name"))?;
     let (history, loads) = tokio::join!(visit.history("", &device.uuid), visit.device_loads());

@@ -4,22 +4,22 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
+use crate::cache::{PageContext, QueryResult};
 use crate::layout::Page;
 use crate::limits::{LISTED_MAX, ROWS_MAX};
 use crate::params::link;
-use crate::source::{Known, Visit};
 use crate::widgets::*;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let volume = visit.params.get("volume");
     let wanted = visit.params.get("q");
-    let answer = visit.events(volume, LISTED_MAX).await?;
+    let response = visit.events(volume, LISTED_MAX).await?;
     let matches = |it: &&Event| {
         [it.kind.as_str(), &it.message, it.cause(), it.by()]
             .iter()
             .any(|text| text.contains(wanted))
     };
-    let events = Vec::from_iter(answer.events.iter().rev().filter(matches));
+    let events = Vec::from_iter(response.events.iter().rev().filter(matches));
     let (shown, pager) = paged(&visit.params, &events, ROWS_MAX);
     let rows = html! { @for it in shown { tr {
         td { (time(it.unix_ms)) }
@@ -35,13 +35,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Events", "Events", body))
 }
 
-pub(super) fn recent(events: &Known<ListEventsResponse>, volume: &str) -> Markup {
+pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> Markup {
     let body = match events {
-        Ok(answer) if answer.events.is_empty() => html! { p.empty { "No recent event." } },
-        Ok(answer) => {
+        Ok(response) if response.events.is_empty() => html! { p.empty { "No recent event." } },
+        Ok(response) => {
             html! {
                 ul.feed {
-                    @for it in answer.events.iter().rev() {
+                    @for it in response.events.iter().rev() {
                         li { p { (prose(&gist(&it.message))) } (time(it.unix_ms)) }
                     }
                 }

@@ -4,16 +4,16 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
+use crate::cache::PageContext;
 use crate::layout::Page;
 use crate::limits::{GLANCE_MAX, ROWS_MAX};
-use crate::source::Visit;
 use crate::text;
 use crate::widgets::*;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let answer = visit.exports().await?;
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
+    let response = visit.exports().await?;
     let mut exports = Vec::from_iter(
-        answer
+        response
             .exports
             .iter()
             .filter(|it| it.name.contains(visit.params.get("q"))),

@@ -13,13 +13,13 @@ mod volume;
 mod volumes;
 
 use cairn_api::client::Boxed;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 pub(crate) use devices::{find_device, find_node};
 
+use crate::cache::PageContext;
 use crate::layout::Page;
-use crate::source::Visit;
 
-pub(crate) async fn get(name: &str, visit: &Visit<'_>) -> Page {
+pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
     let page: Boxed<'_, Result<Page, Failure>> = match name {
         "" => Box::pin(overview::page(visit)),
         "problems" => Box::pin(problems::all(visit)),
@@ -42,5 +42,5 @@ pub(crate) async fn get(name: &str, visit: &Visit<'_>) -> Page {
 }
 
 fn not_found(kind: &str, name: &str) -> Failure {
-    Failure::new(Kind::NotFound, format!("there is no {kind} `{name}`"))
+    Failure::new(FailureKind::NotFound, format!("there is no {kind} `{name}`"))
 }

@@ -5,15 +5,15 @@ use cairn_ops::Failure;
 use maud::{Markup, html};
 
 use super::{events, problems, repairs};
+use crate::cache::PageContext;
 use crate::calls::Row;
 use crate::chart::charts;
 use crate::layout::Page;
 use crate::limits::GLANCE_MAX;
-use crate::source::Visit;
 use crate::text::{self, bytes, count, number};
 use crate::widgets::*;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let status = visit.status.clone()?;
 
     // The node list is fetched only to fill the cache, so that the devices page has data if the metadata servers become
@@ -36,7 +36,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let slow_count = slow
         .as_ref()
         .map_or(0, |it| it.volumes.iter().filter(|it| problems::is_hindered(it)).count());
-    let (tone, sentence) = match visit.away {
+    let (tone, sentence) = match visit.outage {
         Some(_) => ("calm", "The state of the cluster is unknown.".to_string()),
         None => verdict(&status, all, slow_count as u64),
     };
@@ -58,7 +58,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         }
         (figures(visit, &status, exports.as_deref().ok()))
         (charts(&history))
-        div.stack { (repairs::under_way(&status, balance.as_deref().ok())) }
+        div.stack { (repairs::in_progress(&status, balance.as_deref().ok())) }
         div.columns {
             (card(
                 "Busiest volumes",
@@ -124,10 +124,10 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
     )
 }
 
-fn figures(visit: &Visit<'_>, status: &ClusterStatus, exports: Option<&ListExportsResponse>) -> Markup {
+fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&ListExportsResponse>) -> Markup {
     let up =
         |up: u64, all: u64| html! { b.figure.short[up < all] { (number(up)) small { " of " (number(all)) " up" } } };
-    let devices = visit.may("ListNodes").then_some("devices");
+    let devices = visit.is_allowed("ListNodes").then_some("devices");
     html! { div.card.figures {
         a href="volumes" { span { "Volumes" } b.figure { (number(status.volumes)) } }
         a href=[devices] {
@@ -147,7 +147,7 @@ fn figures(visit: &Visit<'_>, status: &ClusterStatus, exports: Option<&ListExpor
 
 fn busiest(loads: &ListVolumeLoadsResponse) -> Markup {
     let rows = html! { @for it in loads.volumes.iter().take(GLANCE_MAX) {
-        tr { td { (named("volume", &it.volume)) } (load_cells(Some(text::both(it.read, it.write)))) }
+        tr { td { (named("volume", &it.volume)) } (load_cells(Some(text::combined_load(it.read, it.write)))) }
     } };
     table(
         &["Volume", ">IOPS", ">Bandwidth", ">Latency"],
@@ -251,9 +251,9 @@ mod tests {
                 })
             },
         ];
-        for flaw in flaws {
+        for problem in flaws {
             let mut status = well.clone();
-            flaw(&mut status);
+            problem(&mut status);
             assert!(
                 !verdict(&status, Some(&volume(3, 2)), 0).1.contains("may fail"),
                 "{status:?}"

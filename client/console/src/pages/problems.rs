@@ -6,11 +6,11 @@ use maud::{Markup, html};
 
 use super::{find_device, find_node, not_found, repairs};
 use crate::actions::button;
+use crate::cache::{PageContext, QueryResult};
 use crate::guide;
 use crate::layout::Page;
 use crate::limits::{GLANCE_MAX, ROWS_MAX};
 use crate::params::link;
-use crate::source::{Known, Visit};
 use crate::widgets::*;
 
 fn severity(problem: &Problem) -> Markup {
@@ -43,7 +43,7 @@ pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
 }
 
 /// Renders a card with the problems and notices whose subject (such as a node or device) is in `subjects`.
-pub(super) fn about(visit: &Visit<'_>, subjects: &[&str]) -> Markup {
+pub(super) fn about(visit: &PageContext<'_>, subjects: &[&str]) -> Markup {
     let all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let own = Vec::from_iter(all.filter(|it| subjects.contains(&it.subject.as_str())).cloned());
     html! { div.stack { @if !own.is_empty() { (card("Problems", "", list(&own, ROWS_MAX))) } } }
@@ -73,7 +73,7 @@ pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
     } }
 }
 
-pub(super) fn slow_volumes(slow: &Known<SlowExplanation>, most: usize) -> Markup {
+pub(super) fn slow_volumes(slow: &QueryResult<SlowExplanation>, most: usize) -> Markup {
     let volumes = slow.as_ref().map_or(&[][..], |it| &it.volumes[..]);
     let body = html! {
         ul.findings { @for it in volumes.iter().take(most) { (slow_volume(it)) } } (rest(volumes.len(), most))
@@ -83,7 +83,7 @@ pub(super) fn slow_volumes(slow: &Known<SlowExplanation>, most: usize) -> Markup
     }
 }
 
-pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn all(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let status = visit.status.clone()?;
     let (slow, heal) = tokio::join!(visit.explain_slow(""), visit.explain_heal(""));
     let all = [&status.problems[..], &status.notices[..]].concat();
@@ -102,7 +102,7 @@ pub(super) async fn all(visit: &Visit<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the page for one problem, with its runbook section. Works even if no metadata server is reachable.
-pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let code = visit.params.get("code");
     let subject = visit.params.get("subject");
     let (nodes, heal) = tokio::join!(visit.nodes(), visit.explain_heal(""));
@@ -137,7 +137,7 @@ pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
         (heading(code, about, tools))
         div.stack {
             @if let Some(it) = problem { ul.card.findings { li { (severity(it)) div { (describe(it)) } } } }
-            @else if visit.away.is_none() { p.banner.good { "The cluster does not report this problem now." } }
+            @else if visit.outage.is_none() { p.banner.good { "The cluster does not report this problem now." } }
         }
         (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, section))
         (repairs::reasons(&heal))
@@ -145,7 +145,7 @@ pub(super) async fn one(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Problems", code, body))
 }
 
-pub(super) fn runbook(visit: &Visit<'_>) -> Page {
+pub(super) fn runbook(visit: &PageContext<'_>) -> Page {
     let (name, page) = *guide::PAGES
         .iter()
         .find(|it| it.0 == visit.params.get("name"))

@@ -3,8 +3,8 @@
 use cairn_api::admin::*;
 use maud::{Markup, html};
 
+use crate::cache::QueryResult;
 use crate::limits::GLANCE_MAX;
-use crate::source::Known;
 use crate::text::{self, bytes, count, span};
 use crate::widgets::*;
 
@@ -62,7 +62,7 @@ fn of_move(it: &ReplicaMove) -> Markup {
     )
 }
 
-pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
+pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
     let rows = html! {
         @for it in status.maintenance.iter().take(GLANCE_MAX) {
             (row(
@@ -88,7 +88,7 @@ pub(super) fn under_way(status: &ClusterStatus, balance: Option<&Balance>) -> Ma
     }
 }
 
-pub(super) fn reasons(heal: &Known<ExplainHealResponse>) -> Markup {
+pub(super) fn reasons(heal: &QueryResult<ExplainHealResponse>) -> Markup {
     // Merge replicas with the same device and reason, because many groups have the same explanation.
     let mut alike: Vec<(&ReplicaExplanation, u64)> = Vec::new();
     for it in heal.iter().flat_map(|it| &it.replicas) {

@@ -4,17 +4,17 @@ use cairn_api::admin::*;
 use cairn_ops::Failure;
 use maud::{Markup, html};
 
+use crate::cache::PageContext;
 use crate::layout::Page;
 use crate::limits::ROWS_MAX;
 use crate::params::link;
-use crate::source::Visit;
 use crate::text::{self, bytes, number};
 use crate::widgets::*;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let answer = visit.tenants().await?;
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
+    let response = visit.tenants().await?;
     let tenants = Vec::from_iter(
-        answer
+        response
             .tenants
             .iter()
             .filter(|it| it.name.contains(visit.params.get("q"))),

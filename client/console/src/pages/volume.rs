@@ -6,17 +6,17 @@ use maud::{Markup, html};
 
 use super::{events, problems, repairs};
 use crate::actions::button;
+use crate::cache::{PageContext, QueryResult};
 use crate::calls::Row;
 use crate::chart::{charts, stages};
 use crate::layout::Page;
 use crate::limits::{GLANCE_MAX, ROWS_MAX};
 use crate::params::link;
-use crate::source::{Known, Visit};
 use crate::text::{self, bytes};
 use crate::widgets::*;
 use std::collections::BTreeMap;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let name = visit.params.get("name");
     let (volume, history, slow, heal, snapshots, series, recent) = tokio::join!(
         visit.volume(name),
@@ -83,7 +83,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Volumes", name, body))
 }
 
-fn time_spent(slow: &Known<SlowExplanation>) -> Markup {
+fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
     match slow
         .as_ref()
         .map(|it| it.volumes.first().and_then(|it| Some((it, it.load.as_ref()?))))
@@ -145,7 +145,7 @@ fn replicas(placement: &Placement) -> Markup {
     html! { (table(&["Host", "Device", ">Groups", ">State"], "", rows)) (rest(devices.len(), ROWS_MAX)) }
 }
 
-fn tree(visit: &Visit<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&Row]) -> Markup {
+fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&Row]) -> Markup {
     let newest_first = Vec::from_iter(snapshots.iter().rev());
     let (shown, pager) = paged(&visit.params, &newest_first, ROWS_MAX);
     let own = html! { li {
@@ -166,7 +166,7 @@ fn tree(visit: &Visit<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&R
     }
 }
 
-fn snapshot(visit: &Visit<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
+fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
     let own = Vec::from_iter(
         clones
             .iter()

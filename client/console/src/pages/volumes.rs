@@ -5,16 +5,16 @@ use cairn_ops::Failure;
 use maud::{Markup, html};
 
 use crate::actions::button;
+use crate::cache::PageContext;
 use crate::calls::Row;
 use crate::layout::Page;
 use crate::limits::ROWS_MAX;
-use crate::source::Visit;
 use crate::text::{self, bytes};
 use crate::widgets::*;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let params = &visit.params;
     let status = visit.status.clone()?;
     let wanted = params.get("q");
@@ -35,7 +35,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         loads
             .iter()
             .flat_map(|it| &it.volumes)
-            .map(|it| (it.volume_id, text::both(it.read, it.write))),
+            .map(|it| (it.volume_id, text::combined_load(it.read, it.write))),
     );
     let mut rows = Vec::from_iter(searched.rows.iter().filter(|it| it.name.contains(wanted)));
     rows.sort_by_cached_key(|row| {
@@ -67,7 +67,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
         }
     };
     let tools =
-        html! { @if visit.may("ListTrash") { a.button href="trash" { "Trash" } } (button(visit, "create", "")) };
+        html! { @if visit.is_allowed("ListTrash") { a.button href="trash" { "Trash" } } (button(visit, "create", "")) };
     let body = html! {
         (heading("Volumes", about, tools))
         section.card {
@@ -111,9 +111,9 @@ fn row(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
     } }
 }
 
-pub(super) async fn trash(visit: &Visit<'_>) -> Result<Page, Failure> {
-    let answer = visit.trash(visit.params.get("after").parse().unwrap_or(0)).await?;
-    let shown = &answer.volumes[..answer.volumes.len().min(ROWS_MAX)];
+pub(super) async fn trash(visit: &PageContext<'_>) -> Result<Page, Failure> {
+    let response = visit.trash(visit.params.get("after").parse().unwrap_or(0)).await?;
+    let shown = &response.volumes[..response.volumes.len().min(ROWS_MAX)];
     let rows = html! { @for it in shown { tr {
         td { b { (it.name) } }
         td.num.dim { (it.id) }
@@ -126,7 +126,7 @@ pub(super) async fn trash(visit: &Visit<'_>) -> Result<Page, Failure> {
         (heading("Trash", "A deleted volume can be restored until it is purged.", ""))
         section.card {
             (table(&["Volume", ">Id", ">Size", "Deleted", "Purged", ""], "The trash is empty.", rows))
-            @if let Some(last) = shown.last().filter(|_| answer.more || answer.volumes.len() > ROWS_MAX) {
+            @if let Some(last) = shown.last().filter(|_| response.more || response.volumes.len() > ROWS_MAX) {
                 nav.pager { a.button href={ "?after=" (last.id) } { "Next" } }
             }
         }

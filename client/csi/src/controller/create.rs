@@ -4,18 +4,18 @@
 use cairn_api::admin::{self, VolumeSelector};
 use cairn_api::names::full_name;
 use cairn_api::{ClientError, Code};
-use cairn_ops::snapshots::{exactly, request_id};
+use cairn_ops::snapshots::{by_id, request_id};
 use tonic::Status;
 
 use super::parameters::{self, Sizes};
-use super::{Controller, if_found, if_sure, names, unsure};
-use crate::capability::{Capability, FileSystem, Unfit};
-use crate::errors::{missing, of_meta};
+use super::{Controller, if_certain, if_found, names, uncertain_outcome};
+use crate::capability::{Capability, CapabilityError, FileSystem};
+use crate::errors::{from_meta_error, missing};
 use crate::ids::{SnapshotHandle, VolumeHandle};
 use crate::limits::{
     ATTEMPTS_MAX, CLONE_SNAPSHOT_LIFETIME_MS, FLATTEN_AT_ORIGINS, VOLUME_BYTES_DEFAULT, XFS_BYTES_MIN,
 };
-use crate::turns::{Call, Turn};
+use crate::locks::{Call, VolumeGuard};
 use crate::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use crate::v1::*;
 
@@ -25,12 +25,12 @@ const NAME_LABEL: &str = "csi/name";
 const SOURCE_LABEL: &str = "csi/source";
 
 /// A parsed and validated CSI `CreateVolume` request.
-struct Wanted {
+struct VolumeSpec {
     /// Admin API request that creates the volume, with the size not yet filled in.
     volume: admin::CreateVolumeRequest,
     sizes: Sizes,
     /// Minimum volume size required by the requested file system, in bytes.
-    floor: u64,
+    min_size: u64,
     source: Option<Source>,
 }
 
@@ -46,17 +46,17 @@ impl Controller {
         call: Call,
         request: CreateVolumeRequest,
     ) -> Result<CreateVolumeResponse, Status> {
-        let wanted = self.wanted(&request)?;
+        let wanted = self.parse_request(&request)?;
         let created = self.change(call, wanted.volume.name.clone(), |this, turn| async move {
             for _ in 0..ATTEMPTS_MAX {
-                if let Some(volume) = this.find_or_make(call, &turn, &wanted).await? {
+                if let Some(volume) = this.find_or_create(call, &turn, &wanted).await? {
                     if let Err(error) = this.bound_origins(&volume).await {
                         tracing::warn!("volume `{}` keeps its origins: {error}", volume.name);
                     }
                     return Ok(this.describe(&volume));
                 }
             }
-            Err(unsure())
+            Err(uncertain_outcome())
         });
         Ok(CreateVolumeResponse {
             volume: Some(created.await?),
@@ -80,9 +80,9 @@ impl Controller {
         }
     }
 
-    fn wanted(&self, request: &CreateVolumeRequest) -> Result<Wanted, Status> {
+    fn parse_request(&self, request: &CreateVolumeRequest) -> Result<VolumeSpec, Status> {
         names::check(&request.name)?;
-        let floor = floor_of(&request.volume_capabilities).map_err(|it| it.status(tonic::Code::InvalidArgument))?;
+        let floor = min_size_of(&request.volume_capabilities).map_err(|it| it.status(tonic::Code::InvalidArgument))?;
         let mut volume = parameters::of_volume(&request.parameters, &request.mutable_parameters)?;
         let sizes = Sizes::parse(request.capacity_range.unwrap_or_default())?.admitting(floor, "XFS")?;
         let source = match request.volume_content_source.as_ref().map(|it| &it.r#type) {
@@ -100,28 +100,33 @@ impl Controller {
             Source::Snapshot(id) => (SOURCE_LABEL.to_string(), id.to_string()),
             Source::Volume(id) => (SOURCE_LABEL.to_string(), id.to_string()),
         }));
-        Ok(Wanted {
+        Ok(VolumeSpec {
             volume,
             sizes,
-            floor,
+            min_size: floor,
             source,
         })
     }
 
     /// Makes one attempt to find or create the requested volume. Returns `None` if the outcome is uncertain and the
     /// caller should retry.
-    async fn find_or_make(&self, call: Call, turn: &Turn, wanted: &Wanted) -> Result<Option<admin::Volume>, Status> {
+    async fn find_or_create(
+        &self,
+        call: Call,
+        turn: &VolumeGuard,
+        wanted: &VolumeSpec,
+    ) -> Result<Option<admin::Volume>, Status> {
         let found = self
-            .admitted()
+            .acquire_permit()
             .await
             .get_volume(VolumeSelector::name(&wanted.volume.name).into())
             .await;
-        if let Some(found) = if_found(found.map_err(of_meta))? {
-            return wanted.check_is(&found).map(|()| Some(found));
+        if let Some(found) = if_found(found.map_err(from_meta_error))? {
+            return wanted.check_matches(&found).map(|()| Some(found));
         }
         match wanted.source {
-            None => if_sure(
-                self.admitted()
+            None => if_certain(
+                self.acquire_permit()
                     .await
                     .create_volume(wanted.sized(0, VOLUME_BYTES_DEFAULT))
                     .await,
@@ -129,20 +134,20 @@ impl Controller {
             Some(Source::Snapshot(handle)) => {
                 let source = self.snapshot(handle).await?;
                 let request = admin::CloneVolumeRequest {
-                    source: Some(exactly(&source)),
+                    source: Some(by_id(&source)),
                     volume: Some(wanted.clone_of(&source.volume, source.size_bytes)?),
                     present_state: false,
                 };
-                if_sure(self.admitted().await.clone_volume(request).await)
+                if_certain(self.acquire_permit().await.clone_volume(request).await)
             }
             Some(Source::Volume(handle)) => {
-                let turns = [turn.clone(), self.source_turn(call, turn, handle).await?];
+                let turns = [turn.clone(), self.lock_source(call, turn, handle).await?];
                 let source = self.volume(handle).await?;
                 let clone = wanted.clone_of(&source.name, source.size_bytes)?;
                 match self.clone_present_state(&turns, source.id, clone).await {
                     // Another plugin instance deleted the temporary snapshot as a leftover, so retry.
                     Err(error) if error.code == Code::SnapshotNotFound => Ok(None),
-                    result => if_sure(result),
+                    result => if_certain(result),
                 }
             }
         }
@@ -150,7 +155,7 @@ impl Controller {
 
     async fn clone_present_state(
         &self,
-        turns: &[Turn],
+        turns: &[VolumeGuard],
         source: u64,
         clone: admin::CreateVolumeRequest,
     ) -> Result<admin::Volume, ClientError> {
@@ -164,7 +169,7 @@ impl Controller {
             volume: Some(clone.clone()),
             present_state: true,
         };
-        match self.admitted().await.clone_volume(from(Some(named("")))).await {
+        match self.acquire_permit().await.clone_volume(from(Some(named("")))).await {
             Err(error) if error.code == Code::SnapshotNotFound => {}
             result => return result,
         }
@@ -181,9 +186,9 @@ impl Controller {
             ..Default::default()
         };
         let taken = self.take(turns, request).await?;
-        self.admitted()
+        self.acquire_permit()
             .await
-            .clone_volume(from(taken.first().map(exactly)))
+            .clone_volume(from(taken.first().map(by_id)))
             .await
     }
 
@@ -194,7 +199,7 @@ impl Controller {
         for _ in 1..FLATTEN_AT_ORIGINS {
             let Some(next) = origin.take() else { break };
             origin = match self
-                .admitted()
+                .acquire_permit()
                 .await
                 .get_volume(VolumeSelector::id(next.volume_id).into())
                 .await
@@ -206,7 +211,7 @@ impl Controller {
         }
         if origin.is_some() {
             let volume = VolumeSelector::id(clone.id);
-            self.admitted()
+            self.acquire_permit()
                 .await
                 .flatten_volume(admin::FlattenVolumeRequest { volume })
                 .await?;
@@ -216,9 +221,9 @@ impl Controller {
 }
 
 /// Validates the mandatory list of `capabilities`, and returns the minimum volume size that they need, in bytes.
-pub(super) fn floor_of(capabilities: &[VolumeCapability]) -> Result<u64, Unfit> {
+pub(super) fn min_size_of(capabilities: &[VolumeCapability]) -> Result<u64, CapabilityError> {
     if capabilities.is_empty() {
-        return Err(Unfit::Lacks("volume_capabilities"));
+        return Err(CapabilityError::MissingField("volume_capabilities"));
     }
     capabilities.iter().try_fold(0, |floor, capability| {
         Ok(
@@ -230,10 +235,10 @@ pub(super) fn floor_of(capabilities: &[VolumeCapability]) -> Result<u64, Unfit> 
     })
 }
 
-impl Wanted {
+impl VolumeSpec {
     fn sized(&self, floor: u64, default: u64) -> admin::CreateVolumeRequest {
         admin::CreateVolumeRequest {
-            size_bytes: self.sizes.choose(self.floor.max(floor), default),
+            size_bytes: self.sizes.choose(self.min_size.max(floor), default),
             ..self.volume.clone()
         }
     }
@@ -241,20 +246,20 @@ impl Wanted {
     fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
         // The clone would inherit the source's tenant, so a retried call would not find it under the expected name.
         if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
-            let words = format!("the source belongs to tenant `{tenant}`: use a class with the parameter `tenant`");
-            return Err(Status::invalid_argument(words));
+            let message = format!("the source belongs to tenant `{tenant}`: use a class with the parameter `tenant`");
+            return Err(Status::invalid_argument(message));
         }
         self.sizes.admitting(size_bytes, "the source")?;
         Ok(self.sized(size_bytes, size_bytes))
     }
 
-    fn check_is(&self, found: &admin::Volume) -> Result<(), Status> {
+    fn check_matches(&self, found: &admin::Volume) -> Result<(), Status> {
         let differs = |label: &str| self.volume.labels.get(label) != found.labels.get(label);
         let size = found.size_bytes;
         let why = match parameters::difference(&self.volume, found) {
             _ if differs(NAME_LABEL) => "CSI has not created it under this name".to_string(),
             _ if differs(SOURCE_LABEL) => "it has another source".to_string(),
-            _ if !self.sizes.contains(size) || size < self.floor => format!("it has {size} bytes"),
+            _ if !self.sizes.contains(size) || size < self.min_size => format!("it has {size} bytes"),
             Some(key) => format!("it differs in `{key}`"),
             None => return Ok(()),
         };

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use cairn_api::admin;
 use tonic::Status;
 
-use super::snapshots::Wanted;
+use super::snapshots::SnapshotSpec;
 use super::{Controller, if_found, names, parameters};
 use crate::errors::missing;
 use crate::ids::{GroupHandle, SnapshotHandle, VolumeHandle};
 use crate::limits::GROUP_VOLUMES_MAX;
-use crate::turns::Call;
+use crate::locks::Call;
 use crate::v1::*;
 
 /// Key of the snapshot label that marks the members of a group snapshot, even if there is only one. The value is the id
@@ -18,7 +18,7 @@ use crate::v1::*;
 const GROUP_LABEL: &str = "csi/group";
 
 impl Controller {
-    pub(super) async fn group_abilities(
+    pub(super) async fn group_capabilities(
         &self,
         _: Call,
         _: GroupControllerGetCapabilitiesRequest,
@@ -54,7 +54,7 @@ impl Controller {
             .collect();
         let request_id = self.request_id("group", &request.name);
         labels.insert(GROUP_LABEL.into(), request_id.clone());
-        let wanted = Wanted {
+        let wanted = SnapshotSpec {
             name: request.name,
             request_id,
             volumes: volumes?,

@@ -18,10 +18,10 @@ use cairn_proto::ids::{ClusterId, VolumeId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
-use crate::errors::{Answer, of_meta};
+use crate::errors::{RpcResult, from_meta_error};
 use crate::ids::VolumeHandle;
 use crate::limits::{PAGE_MAX, REQUESTS_MAX};
-use crate::turns::{Call, Turn, Turns};
+use crate::locks::{Call, VolumeGuard, VolumeLocks};
 use crate::v1::*;
 
 /// Implements the CSI Controller and GroupController services. Clones of this value share the metadata connections and
@@ -33,17 +33,17 @@ pub(crate) struct Controller {
     /// concurrent requests, so they would otherwise block other calls (C10).
     slow_meta: MetaClient,
     cluster: ClusterId,
-    turns: Turns,
+    locks: VolumeLocks,
     requests: Arc<Semaphore>,
 }
 
 /// The metadata client together with a permit for one in-flight request.
-struct Admitted<'a> {
+struct MetaPermit<'a> {
     meta: &'a MetaClient,
     _permit: SemaphorePermit<'a>,
 }
 
-impl Deref for Admitted<'_> {
+impl Deref for MetaPermit<'_> {
     type Target = MetaClient;
 
     fn deref(&self) -> &MetaClient {
@@ -56,7 +56,7 @@ macro_rules! service {
     ($service:path { $($method:ident($request:ident) -> $response:ident = $handler:ident;)* }) => {
         #[tonic::async_trait]
         impl $service for Controller {
-            $(async fn $method(&self, request: Request<$request>) -> Answer<$response> {
+            $(async fn $method(&self, request: Request<$request>) -> RpcResult<$response> {
                 let (call, request) = Call::of(stringify!($request).trim_end_matches("Request"), request);
                 self.$handler(call, request).await.map(Response::new)
             })*
@@ -66,7 +66,7 @@ macro_rules! service {
 
 service! {
     controller_server::Controller {
-        controller_get_capabilities(ControllerGetCapabilitiesRequest) -> ControllerGetCapabilitiesResponse = abilities;
+        controller_get_capabilities(ControllerGetCapabilitiesRequest) -> ControllerGetCapabilitiesResponse = capabilities;
         create_volume(CreateVolumeRequest) -> CreateVolumeResponse = create;
         delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse = delete;
         controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse = expand;
@@ -84,7 +84,7 @@ service! {
 service! {
     group_controller_server::GroupController {
         group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest)
-            -> GroupControllerGetCapabilitiesResponse = group_abilities;
+            -> GroupControllerGetCapabilitiesResponse = group_capabilities;
         create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest)
             -> CreateVolumeGroupSnapshotResponse = take_group;
         delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest)
@@ -98,13 +98,13 @@ impl Controller {
         Controller {
             slow_meta: MetaClient::new(meta.endpoints(), meta.identity().clone()),
             cluster: meta.identity().cluster(),
-            turns: Turns::default(),
+            locks: VolumeLocks::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             meta,
         }
     }
 
-    async fn abilities(
+    async fn capabilities(
         &self,
         _: Call,
         _: ControllerGetCapabilitiesRequest,
@@ -129,30 +129,30 @@ impl Controller {
         })
     }
 
-    /// Runs the mutating operation `work` while holding the lock (`Turn`) for `key`, so that calls for one volume are
+    /// Runs the mutating operation `work` while holding the lock (`VolumeGuard`) for `key`, so that calls for one volume are
     /// serialised.
     async fn change<T, F>(
         &self,
         call: Call,
         key: impl ToString,
-        work: impl FnOnce(Controller, Turn) -> F,
+        work: impl FnOnce(Controller, VolumeGuard) -> F,
     ) -> Result<T, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let answer = self.turns.run(call, key, |turn| {
+        let response = self.locks.run(call, key, |turn| {
             self.waits_for_meta(&turn);
             work(self.clone(), turn)
         });
-        answer.await.map(Response::into_inner)
+        response.await.map(Response::into_inner)
     }
 
     /// Acquires the lock of the volume `source`, from which the operation holding the lock `own` creates a clone or
     /// snapshot.
-    async fn source_turn(&self, call: Call, own: &Turn, source: VolumeHandle) -> Result<Turn, Status> {
+    async fn lock_source(&self, call: Call, own: &VolumeGuard, source: VolumeHandle) -> Result<VolumeGuard, Status> {
         own.waits_for(format!("another call on volume `{source}`"));
-        let turn = self.turns.take(call, &source.to_string()).await?;
+        let turn = self.locks.acquire(call, &source.to_string()).await?;
         [own, &turn].into_iter().for_each(|it| self.waits_for_meta(it));
         Ok(turn)
     }
@@ -160,15 +160,15 @@ impl Controller {
     /// Waits for one of the `REQUESTS_MAX` permits for metadata requests, so that requests queue here before their
     /// timeout starts. This prevents a retry storm: 1. Hundreds of requests queue on the connection. 2. The last ones
     /// time out there and are sent again. 3. The slower the leader is, the more work it gets.
-    async fn admitted(&self) -> Admitted<'_> {
+    async fn acquire_permit(&self) -> MetaPermit<'_> {
         let _permit = self.requests.acquire().await.expect("nobody closes the semaphore");
-        Admitted {
+        MetaPermit {
             meta: &self.meta,
             _permit,
         }
     }
 
-    fn waits_for_meta(&self, turn: &Turn) {
+    fn waits_for_meta(&self, turn: &VolumeGuard) {
         turn.waits_for(format!("the metadata servers ({})", self.meta.endpoints().join(", ")));
     }
 
@@ -216,14 +216,14 @@ fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
 
 /// Returns `Ok(None)` if the outcome of a change is uncertain and the caller must check again. The change may already
 /// have been applied, by this request or by one from a killed plugin instance.
-fn if_sure<T>(result: Result<T, ClientError>) -> Result<Option<T>, Status> {
+fn if_certain<T>(result: Result<T, ClientError>) -> Result<Option<T>, Status> {
     match result {
         Err(error) if error.outcome_unknown || error.code == Code::NameTaken => Ok(None),
-        result => result.map(Some).map_err(of_meta),
+        result => result.map(Some).map_err(from_meta_error),
     }
 }
 
-fn unsure() -> Status {
+fn uncertain_outcome() -> Status {
     Status::unavailable("the metadata servers have not confirmed the change: see `cairn status`, and try again")
 }
 

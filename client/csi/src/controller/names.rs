@@ -34,10 +34,10 @@ pub(super) fn clean(prefix: &str, name: &str) -> String {
     if is_valid && name.len() <= room && !RESERVED.iter().any(|it| name.contains(it)) {
         return format!("{prefix}{name}");
     }
-    let words = name.split(|it| !is_plain(it)).filter(|word| !word.is_empty());
-    let words = String::from_iter(words.flat_map(|word| [word, "-"]));
+    let parts = name.split(|it| !is_plain(it)).filter(|word| !word.is_empty());
+    let parts = String::from_iter(parts.flat_map(|word| [word, "-"]));
     let hash = hash(name) >> 64;
-    format!("{prefix}{words:.*}{hash:016x}", room.saturating_sub(16))
+    format!("{prefix}{parts:.*}{hash:016x}", room.saturating_sub(16))
 }
 
 /// Derives a deterministic request id from a CSI snapshot `name`. The metadata servers record this id with the

@@ -9,13 +9,13 @@ use tonic::Status;
 use crate::limits::LABEL_BYTES_MAX;
 use crate::v1::CapacityRange;
 
-pub(super) type Texts = BTreeMap<String, String>;
+pub(super) type StringMap = BTreeMap<String, String>;
 
 /// Prefix of the parameters that Kubernetes adds to a request.
 const KUBERNETES: &str = "csi.storage.k8s.io/";
 
 /// Converts storage class `parameters` into an admin API request to create a volume, with name and size left empty.
-pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::CreateVolumeRequest, Status> {
+pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<admin::CreateVolumeRequest, Status> {
     if !mutable.is_empty() {
         return Err(Status::invalid_argument(
             "Cairn has no mutable parameters: use those of the storage class",
@@ -62,7 +62,7 @@ pub(super) fn of_volume(parameters: &Texts, mutable: &Texts) -> Result<admin::Cr
 }
 
 /// Validates the `parameters` of a snapshot class, and returns the labels to set on the snapshot.
-pub(super) fn of_snapshot(parameters: &Texts) -> Result<Texts, Status> {
+pub(super) fn of_snapshot(parameters: &StringMap) -> Result<StringMap, Status> {
     match parameters.keys().find(|key| !key.starts_with(KUBERNETES)) {
         Some(key) => Err(unknown(key, "snapshots have no parameters")),
         None => Ok(labels(parameters)),
@@ -75,7 +75,7 @@ fn unknown(key: &str, known: &str) -> Status {
 
 /// Derives labels from the Kubernetes namespace and object name in `parameters`, so that an operator can see who owns a
 /// volume or snapshot.
-fn labels(parameters: &Texts) -> Texts {
+fn labels(parameters: &StringMap) -> StringMap {
     let known = parameters.iter().filter_map(|(key, value)| {
         let label = match key.strip_prefix(KUBERNETES)?.split_once('/')? {
             (_, "namespace") => "csi/namespace",
@@ -90,8 +90,8 @@ fn labels(parameters: &Texts) -> Texts {
 /// Returns the name of the first storage class parameter that `volume` does not satisfy, or `None` if it matches
 /// `class`.
 pub(super) fn difference(class: &admin::CreateVolumeRequest, volume: &admin::Volume) -> Option<&'static str> {
-    fn differs<T: Default + PartialEq>(asked: T, has: T) -> bool {
-        asked != T::default() && asked != has
+    fn differs<T: Default + PartialEq>(requested: T, has: T) -> bool {
+        requested != T::default() && requested != has
     }
     let all = [
         ("profile", differs(class.profile.as_str(), volume.profile())),
@@ -145,12 +145,12 @@ impl Sizes {
     /// raised to `floor`, which must be within the limit, and rounded up to whole blocks.
     pub(super) fn choose(self, floor: u64, default: u64) -> u64 {
         let largest = self.limit - self.limit % BLOCK_BYTES as u64;
-        let asked = if self.required == 0 {
+        let requested = if self.required == 0 {
             default.min(largest)
         } else {
             self.required
         };
-        rounded(asked.max(floor))
+        rounded(requested.max(floor))
     }
 
     pub(super) fn contains(self, bytes: u64) -> bool {

@@ -4,26 +4,26 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use cairn_api::{ClientError, Code, admin};
-use cairn_ops::snapshots::exactly;
+use cairn_ops::snapshots::by_id;
 use cairn_proto::ids::Layer;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::parameters::{self, Texts};
-use super::{Controller, bad_token, if_found, if_sure, names, page_size, unsure};
-use crate::errors::of_meta;
+use super::parameters::{self, StringMap};
+use super::{Controller, bad_token, if_certain, if_found, names, page_size, uncertain_outcome};
+use crate::errors::from_meta_error;
 use crate::ids::{SnapshotHandle, VolumeHandle};
 use crate::limits::{ATTEMPTS_MAX, PAGES_SEARCHED_MAX, SNAPSHOT_WAIT};
-use crate::turns::{Call, Turn};
+use crate::locks::{Call, VolumeGuard};
 use crate::v1::*;
 
 /// A parsed CSI request to snapshot one or more volumes at the same instant.
-pub(super) struct Wanted {
+pub(super) struct SnapshotSpec {
     pub(super) name: String,
     /// Idempotency key for the metadata servers, derived from `name`.
     pub(super) request_id: String,
     pub(super) volumes: BTreeSet<VolumeHandle>,
-    pub(super) labels: Texts,
+    pub(super) labels: StringMap,
 }
 
 impl Controller {
@@ -33,7 +33,7 @@ impl Controller {
         request: CreateSnapshotRequest,
     ) -> Result<CreateSnapshotResponse, Status> {
         names::check(&request.name)?;
-        let wanted = Wanted {
+        let wanted = SnapshotSpec {
             labels: parameters::of_snapshot(&request.parameters)?,
             volumes: [VolumeHandle::parse("source_volume_id", &request.source_volume_id)?].into(),
             request_id: self.request_id("snapshot", &request.name),
@@ -49,7 +49,7 @@ impl Controller {
         names::request_id(&self.meta.identity().key().claims.tenants, noun, name)
     }
 
-    pub(super) async fn find_or_take(&self, call: Call, wanted: Wanted) -> Result<Vec<admin::Snapshot>, Status> {
+    pub(super) async fn find_or_take(&self, call: Call, wanted: SnapshotSpec) -> Result<Vec<admin::Snapshot>, Status> {
         let name = names::clean("", &wanted.name);
         let taken = self.change(call, format!("@{name}"), |this, turn| async move {
             let found = this.taken_by(&wanted.request_id).await?;
@@ -65,7 +65,7 @@ impl Controller {
             let mut snapshots = Vec::new();
             // Lock the volumes in id order, so that two group snapshots cannot deadlock.
             for handle in wanted.volumes {
-                turns.push(this.source_turn(call, &turn, handle).await?);
+                turns.push(this.lock_source(call, &turn, handle).await?);
                 this.record(handle).await?;
                 snapshots.push(admin::SnapshotSelector {
                     volume: this.select(handle)?,
@@ -80,25 +80,25 @@ impl Controller {
                 labels: wanted.labels,
                 ..Default::default()
             };
-            this.take(&turns, request).await.map_err(of_meta)
+            this.take(&turns, request).await.map_err(from_meta_error)
         });
         taken.await
     }
 
     /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them. Records the current wait reason in
-    /// each of `turns`, for error messages.
+    /// each of `locks`, for error messages.
     pub(super) async fn take(
         &self,
-        turns: &[Turn],
+        turns: &[VolumeGuard],
         request: admin::CreateSnapshotsRequest,
     ) -> Result<Vec<admin::Snapshot>, ClientError> {
         self.slow_meta.set_endpoints(self.meta.endpoints());
         let end = Instant::now() + SNAPSHOT_WAIT;
         loop {
-            let answer = self.slow_meta.create_snapshots(request.clone()).await?;
-            let Some(what) = answer.waits_for else {
+            let response = self.slow_meta.create_snapshots(request.clone()).await?;
+            let Some(what) = response.waits_for else {
                 turns.iter().for_each(|turn| self.waits_for_meta(turn));
-                return Ok(answer.snapshots);
+                return Ok(response.snapshots);
             };
             turns.iter().for_each(|turn| turn.waits_for(&what));
             if Instant::now() >= end {
@@ -117,11 +117,11 @@ impl Controller {
             ..Default::default()
         };
         Ok(self
-            .admitted()
+            .acquire_permit()
             .await
             .list_snapshots(request)
             .await
-            .map_err(of_meta)?
+            .map_err(from_meta_error)?
             .snapshots)
     }
 
@@ -146,13 +146,13 @@ impl Controller {
     }
 
     pub(super) async fn remove(&self, snapshots: &[admin::Snapshot]) -> Result<(), Status> {
-        let selectors = Vec::from_iter(snapshots.iter().map(exactly));
+        let selectors = Vec::from_iter(snapshots.iter().map(by_id));
         for _ in 0..ATTEMPTS_MAX {
-            if if_sure(self.discard(selectors.clone()).await)?.is_some() {
+            if if_certain(self.discard(selectors.clone()).await)?.is_some() {
                 return Ok(());
             }
         }
-        Err(unsure())
+        Err(uncertain_outcome())
     }
 
     /// Makes one attempt to delete `snapshots`. A snapshot that still has clones is kept until they are gone (C7).
@@ -162,7 +162,7 @@ impl Controller {
             when_unused: true,
             ..Default::default()
         };
-        self.admitted().await.delete_snapshots(request).await.map(drop)
+        self.acquire_permit().await.delete_snapshots(request).await.map(drop)
     }
 
     pub(super) async fn snapshot(&self, handle: SnapshotHandle) -> Result<admin::Snapshot, Status> {
@@ -180,9 +180,14 @@ impl Controller {
         {
             return Ok(Vec::new());
         }
-        match self.admitted().await.all_snapshots(self.select(handle)?).await {
+        match self.acquire_permit().await.all_snapshots(self.select(handle)?).await {
             Err(error) if error.code == Code::Recovering && volume.is_none() => Ok(Vec::new()),
-            all => Ok(all.map_err(of_meta)?.snapshots.into_iter().filter(is_usable).collect()),
+            all => Ok(all
+                .map_err(from_meta_error)?
+                .snapshots
+                .into_iter()
+                .filter(is_usable)
+                .collect()),
         }
     }
 
@@ -246,7 +251,12 @@ impl Controller {
                 limit: ((count - found.len()) << round) as u32,
                 ..Default::default()
             };
-            let page = self.admitted().await.list_snapshots(request).await.map_err(of_meta)?;
+            let page = self
+                .acquire_permit()
+                .await
+                .list_snapshots(request)
+                .await
+                .map_err(from_meta_error)?;
             after = page
                 .snapshots
                 .last()

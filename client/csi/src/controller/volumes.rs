@@ -5,14 +5,14 @@ use cairn_api::{Code, ProblemCode, admin};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::create::floor_of;
+use super::create::min_size_of;
 use super::parameters::{self, Sizes};
 use super::{Controller, bad_token, if_found, page_size};
-use crate::capability::{Capability, Unfit};
-use crate::errors::{missing, of_meta, required};
+use crate::capability::{Capability, CapabilityError};
+use crate::errors::{from_meta_error, missing, required};
 use crate::ids::VolumeHandle;
-use crate::limits::{GOODBYE_POLL, GOODBYE_WAIT};
-use crate::turns::Call;
+use crate::limits::{RELEASE_POLL, RELEASE_WAIT};
+use crate::locks::Call;
 use crate::v1::*;
 
 impl Controller {
@@ -22,18 +22,18 @@ impl Controller {
     /// `NOT_FOUND`. The plugin therefore returns `NOT_FOUND` itself, unless the cluster may have lost metadata.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
         let request = admin::GetVolumeRequest::from(self.select(handle)?);
-        let meta = self.admitted().await;
+        let meta = self.acquire_permit().await;
         let doubt = match meta.get_volume(request.clone()).await {
             Err(error) if error.code == Code::Recovering => error,
-            result => return result.map_err(of_meta),
+            result => return result.map_err(from_meta_error),
         };
-        if may_lack_volumes(&meta.status().await.map_err(of_meta)?) {
-            return Err(of_meta(doubt));
+        if may_lack_volumes(&meta.status().await.map_err(from_meta_error)?) {
+            return Err(from_meta_error(doubt));
         }
         // Query again, because a recovery may have finished between the two responses.
         meta.get_volume(request).await.map_err(|error| match error.code {
             Code::Recovering => Status::not_found(format!("there is no volume `{handle}`: see `cairn volume list`")),
-            _ => of_meta(error),
+            _ => from_meta_error(error),
         })
     }
 
@@ -55,15 +55,15 @@ impl Controller {
                     force: false,
                     when_unused: true,
                 };
-                let end = Instant::now() + GOODBYE_WAIT;
+                let end = Instant::now() + RELEASE_WAIT;
                 loop {
-                    match this.admitted().await.trash_volume(request.clone()).await {
+                    match this.acquire_permit().await.trash_volume(request.clone()).await {
                         Err(error) if error.code == Code::VolumeAttached && Instant::now() < end => {
                             turn.waits_for(format!("a goodbye: {error}"));
                         }
-                        result => return result.map_err(of_meta),
+                        result => return result.map_err(from_meta_error),
                     }
-                    tokio::time::sleep(GOODBYE_POLL).await;
+                    tokio::time::sleep(RELEASE_POLL).await;
                 }
             });
             if_found(deleted.await)?;
@@ -94,7 +94,11 @@ impl Controller {
                 size_bytes: sizes.choose(0, 0),
                 force: false,
             };
-            this.admitted().await.resize_volume(request).await.map_err(of_meta)
+            this.acquire_permit()
+                .await
+                .resize_volume(request)
+                .await
+                .map_err(from_meta_error)
         });
         Ok(ControllerExpandVolumeResponse {
             capacity_bytes: grown.await?.size_bytes as i64,
@@ -129,7 +133,12 @@ impl Controller {
             let last = if_found(self.record(last).await)?.ok_or_else(bad_token)?;
             page.after = former_name(&last.name).into();
         }
-        let page = self.admitted().await.list_volumes(page).await.map_err(of_meta)?;
+        let page = self
+            .acquire_permit()
+            .await
+            .list_volumes(page)
+            .await
+            .map_err(from_meta_error)?;
         let entry = |it| list_volumes_response::Entry {
             volume: Some(self.describe(it)),
         };
@@ -146,9 +155,9 @@ impl Controller {
         request: ValidateVolumeCapabilitiesRequest,
     ) -> Result<ValidateVolumeCapabilitiesResponse, Status> {
         required("volume_id", &request.volume_id)?;
-        let floor = match floor_of(&request.volume_capabilities) {
-            Err(Unfit::Lacks(field)) => return Err(missing(field)),
-            Err(Unfit::Unsupported(why)) => Err(why),
+        let floor = match min_size_of(&request.volume_capabilities) {
+            Err(CapabilityError::MissingField(field)) => return Err(missing(field)),
+            Err(CapabilityError::Unsupported(why)) => Err(why),
             Ok(floor) => Ok(floor),
         };
         let volume = self

@@ -5,30 +5,34 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::process::Command;
 
-use cairn_export::block::Attached;
+use cairn_export::block::AttachOutcome;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use tonic::Status;
 
-use super::cannot;
 use super::format::{self, Block};
+use super::internal_error;
 use super::mounts::Entry;
 use super::volume::Volume;
 use crate::capability::FileSystem;
 use crate::limits::TOOL_MESSAGE_CHARS_MAX;
-use crate::turns::Turn;
+use crate::locks::VolumeGuard;
 
 /// Prepares an attached device for mounting and returns its file system type. Formats the volume only if it has no data
 /// or an earlier format was interrupted (rule C2).
-pub(super) fn prepare(volume: &Volume, attached: &Attached, wanted: Option<FileSystem>) -> Result<FileSystem, Status> {
+pub(super) fn prepare(
+    volume: &Volume,
+    attached: &AttachOutcome,
+    wanted: Option<FileSystem>,
+) -> Result<FileSystem, Status> {
     let device = &attached.device;
     let name = &attached.device.name;
-    let turn = &volume.turn;
+    let turn = &volume.guard;
     let file = lock(turn, &device.path)?;
     turn.waits_for(format!("a read of {}", device.path.display()));
     let mut first: Block = format::ZEROS;
     file.read_exact_at(&mut first, 0)
-        .map_err(cannot(format!("read `{name}`")))?;
+        .map_err(internal_error(format!("read `{name}`")))?;
     let is_unfinished = first == format::mark(volume.id);
     let refuse = |why: &str| Err(Status::failed_precondition(format!("volume `{name}` {why}")));
     if is_unfinished || (!attached.has_data && first == format::ZEROS) {
@@ -70,7 +74,7 @@ fn recognise(first: &Block) -> Option<FileSystem> {
 }
 
 /// Grows a mounted file system to fill its device. The kernel journals the change, so it is safe to interrupt.
-pub(super) fn grow(turn: &Turn, mount: &Entry) -> Result<(), Status> {
+pub(super) fn grow(turn: &VolumeGuard, mount: &Entry) -> Result<(), Status> {
     let (tool, argument) = match mount.file_system {
         Some(FileSystem::Ext4) => ("resize2fs", &mount.device),
         Some(FileSystem::Xfs) => ("xfs_growfs", &mount.path),
@@ -88,20 +92,20 @@ pub(super) fn has_failed(mount: &Entry) -> bool {
 
 /// Opens `device` and takes an exclusive `flock` on it. External tools inherit the lock, so the next call waits for a
 /// tool that has outlived a killed plugin.
-fn lock(turn: &Turn, device: &Path) -> Result<File, Status> {
+fn lock(turn: &VolumeGuard, device: &Path) -> Result<File, Status> {
     turn.waits_for(format!("a program that has locked {}", device.display()));
-    let file = File::open(device).map_err(cannot(format!("open {}", device.display())))?;
+    let file = File::open(device).map_err(internal_error(format!("open {}", device.display())))?;
     let lock = || rustix::fs::flock(&file, FlockOperation::LockExclusive);
-    rustix::io::retry_on_intr(lock).map_err(cannot("lock the device"))?;
+    rustix::io::retry_on_intr(lock).map_err(internal_error("lock the device"))?;
     Ok(file)
 }
 
 /// Runs the external tool `command` to completion, with `file` as its standard input.
-pub(super) fn run(turn: &Turn, file: &File, command: &mut Command) -> Result<(), Status> {
+pub(super) fn run(turn: &VolumeGuard, file: &File, command: &mut Command) -> Result<(), Status> {
     let tool = command.get_program().to_string_lossy().into_owned();
     turn.waits_for(&tool);
     let output = file.try_clone().and_then(|file| command.stdin(file).output());
-    let output = output.map_err(cannot(format!(
+    let output = output.map_err(internal_error(format!(
         "run {tool} (the plugin needs e2fsprogs, xfsprogs and util-linux)"
     )))?;
     let has_repaired = tool == "e2fsck" && output.status.code() == Some(1);

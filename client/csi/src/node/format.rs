@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::cannot;
 use super::file_system::run;
+use super::internal_error;
 use super::volume::Volume;
 use crate::capability::FileSystem;
 use crate::ids::VolumeHandle;
@@ -53,7 +53,7 @@ pub(super) fn format(
     let discard = |part| {
         let mut command = Command::new("blkdiscard");
         run(
-            &volume.turn,
+            &volume.guard,
             lock,
             command
                 .args(["--force", part, &BLOCK_BYTES.to_string()])
@@ -64,14 +64,14 @@ pub(super) fn format(
         discard("--offset")?;
     }
     volume
-        .turn
+        .guard
         .waits_for(format!("the writes that format {}", device.path.display()));
     let what = format!("format `{}`", device.name);
     let file = File::options()
         .write(true)
         .custom_flags(libc::O_EXCL)
         .open(&device.path)
-        .map_err(cannot(&what))?;
+        .map_err(internal_error(&what))?;
     let write = |blocks: &[(u64, Block)]| {
         blocks
             .iter()
@@ -84,19 +84,19 @@ pub(super) fn format(
         drop(file);
         // Discard the marker last. If this cleanup fails too, the next stage call finds the marker.
         let _ = discard("--offset").and_then(|()| discard("--length"));
-        return Err(cannot(what)(error));
+        return Err(internal_error(what)(error));
     }
     // The volume is consistent whether or not this write succeeds: it has either the marker or a complete file system.
-    write(first).map_err(cannot(what))
+    write(first).map_err(internal_error(what))
 }
 
 fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Image, Status> {
     static PLACES: Semaphore = Semaphore::const_new(MKFS_AT_ONCE_MAX);
-    volume.turn.waits_for("memory for mkfs");
+    volume.guard.waits_for("memory for mkfs");
     let _place = volume.runtime.block_on(PLACES.acquire());
     let file = rustix::fs::memfd_create("mkfs", MemfdFlags::CLOEXEC).map(File::from);
-    let file = file.map_err(cannot("make a file for mkfs"))?;
-    file.set_len(size).map_err(cannot("make a file for mkfs"))?;
+    let file = file.map_err(internal_error("make a file for mkfs"))?;
+    file.set_len(size).map_err(internal_error("make a file for mkfs"))?;
     let (tool, options, if_large) = match file_system {
         FileSystem::Ext4 => (
             "mke2fs",
@@ -110,8 +110,8 @@ fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Ima
     if size > LARGE_FILE_SYSTEM_BYTES {
         command.args(if_large.split(' '));
     }
-    run(&volume.turn, &file, command.arg("/proc/self/fd/0"))?;
-    read_image(&file).map_err(cannot(format!("read what {tool} has written")))
+    run(&volume.guard, &file, command.arg("/proc/self/fd/0"))?;
+    read_image(&file).map_err(internal_error(format!("read what {tool} has written")))
 }
 
 fn read_image(file: &File) -> io::Result<Image> {

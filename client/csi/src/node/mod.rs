@@ -16,9 +16,9 @@ use tonic::{Code, Request, Response, Status};
 
 use self::volume::Volume;
 use crate::capability::Capability;
-use crate::errors::{Answer, required};
+use crate::errors::{RpcResult, required};
 use crate::ids::VolumeHandle;
-use crate::turns::{Call, Turn, Turns};
+use crate::locks::{Call, VolumeGuard, VolumeLocks};
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
 use crate::v1::*;
 
@@ -27,7 +27,7 @@ pub struct Node {
     name: String,
     export_dir: PathBuf,
     driver: Driver,
-    turns: Turns,
+    locks: VolumeLocks,
 }
 
 impl Node {
@@ -38,27 +38,27 @@ impl Node {
             name,
             export_dir,
             driver,
-            turns: Turns::default(),
+            locks: VolumeLocks::default(),
         }
     }
 
-    fn volume(&self, id: VolumeHandle, turn: Turn) -> Volume {
+    fn volume(&self, id: VolumeHandle, turn: VolumeGuard) -> Volume {
         Volume {
             id,
-            turn,
+            guard: turn,
             export_dir: self.export_dir.clone(),
             driver: self.driver,
             runtime: Handle::current(),
         }
     }
 
-    async fn in_turn<T: Send + 'static>(
+    async fn with_lock<T: Send + 'static>(
         &self,
         call: Call,
         id: VolumeHandle,
         work: impl FnOnce(Volume) -> Result<T, Status> + Send + 'static,
-    ) -> Answer<T> {
-        self.turns
+    ) -> RpcResult<T> {
+        self.locks
             .run(call, id, |turn| on_thread(self.volume(id, turn), work))
             .await
     }
@@ -69,7 +69,7 @@ impl node_server::Node for Node {
     async fn node_get_capabilities(
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
-    ) -> Answer<NodeGetCapabilitiesResponse> {
+    ) -> RpcResult<NodeGetCapabilitiesResponse> {
         use rpc::Type::{ExpandVolume, GetVolumeStats, SingleNodeMultiWriter, StageUnstageVolume};
         let all = [
             StageUnstageVolume,
@@ -84,40 +84,40 @@ impl node_server::Node for Node {
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
     }
 
-    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
+    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> RpcResult<NodeGetInfoResponse> {
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.name.clone(),
             max_volumes_per_node: 0,
         }))
     }
 
-    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> Answer<NodeStageVolumeResponse> {
+    async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> RpcResult<NodeStageVolumeResponse> {
         let (call, request) = Call::of("NodeStageVolume", request);
         required("volume_id", &request.volume_id)?;
         let staging = absolute("staging_target_path", &request.staging_target_path)?;
         let capability = capability(request.volume_capability.as_ref())?;
         let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
         let work = move |volume: Volume| volume.stage(&staging, &capability).map(|()| NodeStageVolumeResponse {});
-        self.in_turn(call, id, work).await
+        self.with_lock(call, id, work).await
     }
 
     async fn node_unstage_volume(
         &self,
         request: Request<NodeUnstageVolumeRequest>,
-    ) -> Answer<NodeUnstageVolumeResponse> {
+    ) -> RpcResult<NodeUnstageVolumeResponse> {
         let (call, request) = Call::of("NodeUnstageVolume", request);
         let staging = absolute("staging_target_path", &request.staging_target_path)?;
         let Ok(id) = VolumeHandle::parse("volume_id", required("volume_id", &request.volume_id)?) else {
             return Ok(Response::new(NodeUnstageVolumeResponse {}));
         };
         let work = move |volume: Volume| volume.unstage(&staging).map(|()| NodeUnstageVolumeResponse {});
-        self.in_turn(call, id, work).await
+        self.with_lock(call, id, work).await
     }
 
     async fn node_publish_volume(
         &self,
         request: Request<NodePublishVolumeRequest>,
-    ) -> Answer<NodePublishVolumeResponse> {
+    ) -> RpcResult<NodePublishVolumeResponse> {
         let (call, request) = Call::of("NodePublishVolume", request);
         required("volume_id", &request.volume_id)?;
         let target = absolute("target_path", &request.target_path)?;
@@ -139,38 +139,41 @@ impl node_server::Node for Node {
             )?;
             Ok(NodePublishVolumeResponse {})
         };
-        self.in_turn(call, id, work).await
+        self.with_lock(call, id, work).await
     }
 
     async fn node_unpublish_volume(
         &self,
         request: Request<NodeUnpublishVolumeRequest>,
-    ) -> Answer<NodeUnpublishVolumeResponse> {
+    ) -> RpcResult<NodeUnpublishVolumeResponse> {
         let (call, request) = Call::of("NodeUnpublishVolume", request);
         let target = absolute("target_path", &request.target_path)?;
         let Ok(id) = VolumeHandle::parse("volume_id", required("volume_id", &request.volume_id)?) else {
             return Ok(Response::new(NodeUnpublishVolumeResponse {}));
         };
         let work = move |volume: Volume| volume.unpublish(&target).map(|()| NodeUnpublishVolumeResponse {});
-        self.in_turn(call, id, work).await
+        self.with_lock(call, id, work).await
     }
 
     async fn node_get_volume_stats(
         &self,
         request: Request<NodeGetVolumeStatsRequest>,
-    ) -> Answer<NodeGetVolumeStatsResponse> {
+    ) -> RpcResult<NodeGetVolumeStatsResponse> {
         let (call, request) = Call::of("NodeGetVolumeStats", request);
         let path = PathBuf::from(required("volume_path", &request.volume_path)?);
         let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
         // Use a separate lock from the volume's other calls: the volume condition matters most while one of them hangs.
-        let turn = self.turns.take(call, &format!("{id}, statistics")).await?;
+        let turn = self.locks.acquire(call, &format!("{id}, statistics")).await?;
         on_thread(self.volume(id, turn), move |volume| {
             volume.statistics(&path).map(Response::new)
         })
         .await
     }
 
-    async fn node_expand_volume(&self, request: Request<NodeExpandVolumeRequest>) -> Answer<NodeExpandVolumeResponse> {
+    async fn node_expand_volume(
+        &self,
+        request: Request<NodeExpandVolumeRequest>,
+    ) -> RpcResult<NodeExpandVolumeResponse> {
         let (call, request) = Call::of("NodeExpandVolume", request);
         let path = PathBuf::from(required("volume_path", &request.volume_path)?);
         if let Some(given) = &request.volume_capability {
@@ -181,7 +184,8 @@ impl node_server::Node for Node {
             return Err(Status::invalid_argument("`capacity_range` must not be negative"));
         }
         let id = VolumeHandle::parse("volume_id", &request.volume_id)?;
-        self.in_turn(call, id, move |volume| volume.expand(&path, range)).await
+        self.with_lock(call, id, move |volume| volume.expand(&path, range))
+            .await
     }
 }
 
@@ -195,8 +199,8 @@ async fn on_thread<T: Send + 'static>(
     let thread = std::thread::Builder::new().name("volume".into());
     thread
         .spawn(move || drop(sender.send(work(volume))))
-        .map_err(cannot("start a thread"))?;
-    result.await.map_err(cannot("finish the call"))?
+        .map_err(internal_error("start a thread"))?;
+    result.await.map_err(internal_error("finish the call"))?
 }
 
 fn capability(given: Option<&VolumeCapability>) -> Result<Capability, Status> {
@@ -214,6 +218,6 @@ fn absolute(field: &str, text: &str) -> Result<PathBuf, Status> {
 }
 
 /// Returns a closure for `map_err` that turns an error into an `INTERNAL` status with the message "can't `what`".
-fn cannot<E: Display>(what: impl Display) -> impl FnOnce(E) -> Status {
+fn internal_error<E: Display>(what: impl Display) -> impl FnOnce(E) -> Status {
     move |error| Status::internal(format!("can't {what}: {error}"))
 }

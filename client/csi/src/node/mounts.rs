@@ -11,7 +11,7 @@ use rustix::fs::CWD;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use tonic::Status;
 
-use super::cannot;
+use super::internal_error;
 use crate::capability::FileSystem;
 
 /// The mount table of this process, oldest mount first. Reading it does not access any disk (C10).
@@ -42,7 +42,7 @@ pub(super) struct Options {
 
 impl Table {
     pub(super) fn read() -> Result<Table, Status> {
-        let bytes = std::fs::read("/proc/self/mountinfo").map_err(cannot("read the mount table"))?;
+        let bytes = std::fs::read("/proc/self/mountinfo").map_err(internal_error("read the mount table"))?;
         Ok(Table::parse(&String::from_utf8_lossy(&bytes)))
     }
 
@@ -100,7 +100,7 @@ impl Entry {
 
     pub(super) fn unmount(&self, flags: UnmountFlags) -> Result<(), Status> {
         let result = rustix::mount::unmount(&self.path, flags | UnmountFlags::NOFOLLOW);
-        result.map_err(cannot(format!("unmount {}", self.path.display())))
+        result.map_err(internal_error(format!("unmount {}", self.path.display())))
     }
 }
 

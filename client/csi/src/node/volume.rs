@@ -8,17 +8,17 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use cairn_export::AttachError;
-use cairn_export::block::{self, Attach, Attached, Device, Disk, Driver, State};
+use cairn_export::block::{self, AttachOutcome, AttachRequest, Device, Disk, Driver, State};
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::mounts::{Entry, Options, Table};
-use super::{cannot, family, file_system};
+use super::{family, file_system, internal_error};
 use crate::capability::{Capability, Mode, Mount};
 use crate::ids::VolumeHandle;
 use crate::limits::{DETACH_PAUSE, DETACH_TRIES_MAX};
-use crate::turns::Turn;
+use crate::locks::VolumeGuard;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
@@ -28,20 +28,20 @@ use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsRespo
 const MOUNTED: &str = "csi";
 const RAW: &str = "csi-raw";
 
-/// A volume on this host, together with the lock (`Turn`) that permits working on it. All methods block the calling
+/// A volume on this host, together with the lock (`VolumeGuard`) that permits working on it. All methods block the calling
 /// thread.
 pub(super) struct Volume {
     pub(super) id: VolumeHandle,
-    pub(super) turn: Turn,
+    pub(super) guard: VolumeGuard,
     pub(super) export_dir: PathBuf,
     pub(super) driver: Driver,
     pub(super) runtime: Handle,
 }
 
 /// Classification of the mount at a path, relative to the volume being worked on.
-enum Found {
-    Nothing,
-    Own(Entry, Box<Device>),
+enum MountState {
+    Unmounted,
+    ThisVolume(Entry, Box<Device>),
     /// A mount whose block device no longer exists, because an operator removed it with `cairn detach --force`.
     Orphan(Entry),
     Foreign(Entry),
@@ -54,7 +54,7 @@ impl Volume {
             return Table::read()?.at(staging).map_or(Ok(()), |it| Err(occupied(it)));
         };
         let staged = self.mount(staging, capability, mount);
-        self.tidy_after(staged.and_then(|(entry, _)| {
+        self.clean_up_after(staged.and_then(|(entry, _)| {
             if !fits(
                 &entry,
                 capability,
@@ -83,11 +83,11 @@ impl Volume {
         let flags = capability.mount.as_ref().map_or(&[][..], |it| &it.flags[..]);
         let options = Options::parse(flags, is_read_only || capability.is_read_only());
         let dead = match self.find(target)? {
-            Found::Nothing => None,
-            Found::Own(entry, _) if !fits(&entry, capability, &options) => return Err(occupied(&entry)),
-            Found::Own(entry, device) if self.is_alive(&entry, &device) => return Ok(()),
-            Found::Own(entry, _) | Found::Orphan(entry) => Some(entry),
-            Found::Foreign(entry) => return Err(occupied(&entry)),
+            MountState::Unmounted => None,
+            MountState::ThisVolume(entry, _) if !fits(&entry, capability, &options) => return Err(occupied(&entry)),
+            MountState::ThisVolume(entry, device) if self.is_alive(&entry, &device) => return Ok(()),
+            MountState::ThisVolume(entry, _) | MountState::Orphan(entry) => Some(entry),
+            MountState::Foreign(entry) => return Err(occupied(&entry)),
         };
         let source = match &capability.mount {
             Some(mount) => self.mount(staging, capability, mount).and_then(|(entry, is_new)| {
@@ -102,7 +102,7 @@ impl Volume {
             }),
             None => self.raw_device(capability.mode, options.is_read_only(), context),
         };
-        self.tidy_after(source.and_then(|source| {
+        self.clean_up_after(source.and_then(|source| {
             self.check_other_targets(staging, capability.mode)?;
             // Unmount the dead mount as late as possible: a restarting container must find it rather than a plain
             // directory of the host.
@@ -112,7 +112,7 @@ impl Volume {
                 None => fs::File::options().create(true).append(true).open(target).map(drop),
             };
             made.and_then(|()| options.bind(&source, target))
-                .map_err(cannot(format!("publish at {}", target.display())))
+                .map_err(internal_error(format!("publish at {}", target.display())))
         }))
     }
 
@@ -124,18 +124,18 @@ impl Volume {
                 false => Err(std::io::Error::other("it is not empty")),
             });
             if let Some(error) = removed.err().filter(|it| it.kind() != ErrorKind::NotFound) {
-                return Err(cannot(format!("remove {}", target.display()))(error));
+                return Err(internal_error(format!("remove {}", target.display()))(error));
             }
         }
-        self.tidy_after(Ok(()))
+        self.clean_up_after(Ok(()))
     }
 
     pub(super) fn expand(&self, path: &Path, range: CapacityRange) -> Result<NodeExpandVolumeResponse, Status> {
-        let Found::Own(entry, device) = self.find(path)? else {
+        let MountState::ThisVolume(entry, device) = self.find(path)? else {
             return Err(self.not_at(path));
         };
         let device = self
-            .ask("to grow the device", block::grow(&self.export_dir, &device.path))
+            .call_export("to grow the device", block::grow(&self.export_dir, &device.path))
             .map_err(refusal)?;
         let name = &device.name;
         let capacity_bytes = device.size.cast_signed();
@@ -151,16 +151,16 @@ impl Volume {
                 let why = format!("`{name}` is staged read-only: its file system grows when it is staged for writing");
                 return Err(Status::failed_precondition(why));
             };
-            file_system::grow(&self.turn, writable)?;
+            file_system::grow(&self.guard, writable)?;
         }
         Ok(NodeExpandVolumeResponse { capacity_bytes })
     }
 
     pub(super) fn statistics(&self, path: &Path) -> Result<NodeGetVolumeStatsResponse, Status> {
         let (entry, size, trouble) = match self.find(path)? {
-            Found::Nothing | Found::Foreign(_) => return Err(self.not_at(path)),
-            Found::Orphan(entry) => (entry, 0, Some("the device was removed. Replace the pod".into())),
-            Found::Own(entry, device) => {
+            MountState::Unmounted | MountState::Foreign(_) => return Err(self.not_at(path)),
+            MountState::Orphan(entry) => (entry, 0, Some("the device was removed. Replace the pod".into())),
+            MountState::ThisVolume(entry, device) => {
                 let trouble = match device.state {
                     State::Waiting => Some(format!("I/O waits: {}", device.reason)),
                     State::Lost => Some(format!("the device is lost: {}. Replace the pod", device.reason)),
@@ -201,23 +201,23 @@ impl Volume {
     fn mount(&self, staging: &Path, capability: &Capability, mount: &Mount) -> Result<(Entry, bool), Status> {
         let options = Options::parse(&mount.flags, capability.is_read_only());
         match self.find(staging)? {
-            Found::Nothing => {}
-            Found::Foreign(entry) => return Err(occupied(&entry)),
-            Found::Own(entry, device) if self.is_alive(&entry, &device) => return Ok((entry, false)),
-            Found::Own(entry, device) => {
+            MountState::Unmounted => {}
+            MountState::Foreign(entry) => return Err(occupied(&entry)),
+            MountState::ThisVolume(entry, device) if self.is_alive(&entry, &device) => return Ok((entry, false)),
+            MountState::ThisVolume(entry, device) => {
                 // Old pods keep the failed file system. Retire its device so that it can never write alongside the new
                 // mount.
-                self.ask("to retire the device", block::retire(&self.export_dir, &device.path))
+                self.call_export("to retire the device", block::retire(&self.export_dir, &device.path))
                     .map_err(refusal)?;
                 entry.unmount(UnmountFlags::DETACH)?;
             }
-            Found::Orphan(entry) => entry.unmount(UnmountFlags::DETACH)?,
+            MountState::Orphan(entry) => entry.unmount(UnmountFlags::DETACH)?,
         }
-        fs::create_dir_all(staging).map_err(cannot(format!("create {}", staging.display())))?;
+        fs::create_dir_all(staging).map_err(internal_error(format!("create {}", staging.display())))?;
         let attached = self.attach(MOUNTED, capability.is_read_only(), None)?;
         let file_system = file_system::prepare(self, &attached, mount.file_system)?;
         let Device { path, name, .. } = &attached.device;
-        self.turn.waits_for(format!("the kernel to mount {}", path.display()));
+        self.guard.waits_for(format!("the kernel to mount {}", path.display()));
         options.mount(path, staging, file_system).map_err(|error| {
             let hint = match error.kind() {
                 ErrorKind::ReadOnlyFilesystem => "Its journal needs a replay: mount it once with a mode that writes",
@@ -236,7 +236,7 @@ impl Volume {
     /// its data; `expand` reports such failures.
     fn try_to_grow(&self, entry: &Entry) {
         if !entry.is_read_only
-            && let Err(status) = file_system::grow(&self.turn, entry)
+            && let Err(status) = file_system::grow(&self.guard, entry)
         {
             tracing::warn!("the file system of `{}` keeps its size: {}", self.id, status.message());
         }
@@ -252,7 +252,7 @@ impl Volume {
     ) -> Result<PathBuf, Status> {
         let mut family = None;
         if mode == Mode::MultiNodeMultiWriter && !is_read_only {
-            self.turn.waits_for("the API server of Kubernetes");
+            self.guard.waits_for("the API server of Kubernetes");
             family = self.runtime.block_on(family::of_pod(context))?;
         }
         Ok(self.attach(RAW, is_read_only, family)?.device.path)
@@ -286,12 +286,12 @@ impl Volume {
     /// mount in place.
     fn unmount(&self, path: &Path) -> Result<bool, Status> {
         match self.find(path)? {
-            Found::Nothing => Ok(true),
+            MountState::Unmounted => Ok(true),
             // A raw target is identified only by its device number, which another volume may have received after `cairn
             // detach --force`, so raw mounts are still unmounted.
-            Found::Foreign(entry) if entry.file_system.is_some() || !self.is_of_driver(&entry) => Ok(false),
-            Found::Own(entry, _) | Found::Orphan(entry) | Found::Foreign(entry) => {
-                self.turn.waits_for(format!(
+            MountState::Foreign(entry) if entry.file_system.is_some() || !self.is_of_driver(&entry) => Ok(false),
+            MountState::ThisVolume(entry, _) | MountState::Orphan(entry) | MountState::Foreign(entry) => {
+                self.guard.waits_for(format!(
                     "the last writes to {}: see `cairn attach --list`",
                     entry.device.display()
                 ));
@@ -302,7 +302,7 @@ impl Volume {
 
     /// Removes the volume's unused devices and returns `result` (rule C3). If a device cannot be removed, an error in
     /// `result` becomes the retryable `UNAVAILABLE`, because no unstage call follows a final error.
-    fn tidy_after(&self, result: Result<(), Status>) -> Result<(), Status> {
+    fn clean_up_after(&self, result: Result<(), Status>) -> Result<(), Status> {
         let Err(left) = self.remove_unused_devices() else {
             return result;
         };
@@ -315,7 +315,7 @@ impl Volume {
     }
 
     fn remove_unused_devices(&self) -> Result<(), Status> {
-        let devices = match self.ask("to list its devices", block::list(&self.export_dir)) {
+        let devices = match self.call_export("to list its devices", block::list(&self.export_dir)) {
             // No export has run since boot, so there are no devices.
             Err(AttachError::NoExport(error)) if error.kind() == ErrorKind::NotFound => return Ok(()),
             listed => listed.map_err(refusal)?,
@@ -328,27 +328,27 @@ impl Volume {
         Vec::from_iter(unused.map(|it| self.detach(it))).into_iter().collect()
     }
 
-    fn attach(&self, label: &str, read_only: bool, family: Option<String>) -> Result<Attached, Status> {
+    fn attach(&self, label: &str, read_only: bool, family: Option<String>) -> Result<AttachOutcome, Status> {
         let disk = Disk::Id {
             cluster: self.id.cluster.to_string(),
             volume: self.id.volume.0,
         };
-        let request = Attach {
+        let request = AttachRequest {
             driver: self.driver,
             label: label.into(),
             read_only,
             family,
-            ..Attach::new(disk)
+            ..AttachRequest::new(disk)
         };
         let what = "to get the volume from the metadata servers and the storage nodes";
-        self.ask(what, block::attach(&self.export_dir, &request))
+        self.call_export(what, block::attach(&self.export_dir, &request))
             .map_err(refusal)
     }
 
     fn detach(&self, device: &Device) -> Result<(), Status> {
         let mut tries = 1..DETACH_TRIES_MAX;
         loop {
-            match self.ask(
+            match self.call_export(
                 "to remove the device",
                 block::detach(&self.export_dir, &device.path, false),
             ) {
@@ -359,14 +359,14 @@ impl Volume {
         }
     }
 
-    fn find(&self, path: &Path) -> Result<Found, Status> {
+    fn find(&self, path: &Path) -> Result<MountState, Status> {
         let Some(entry) = Table::read()?.at(path).cloned() else {
-            return Ok(Found::Nothing);
+            return Ok(MountState::Unmounted);
         };
         Ok(match self.devices()?.into_iter().find(|it| it.path == entry.device) {
-            Some(device) if self.owns(&device) => Found::Own(entry, Box::new(device)),
-            None if self.is_of_driver(&entry) => Found::Orphan(entry),
-            _ => Found::Foreign(entry),
+            Some(device) if self.owns(&device) => MountState::ThisVolume(entry, Box::new(device)),
+            None if self.is_of_driver(&entry) => MountState::Orphan(entry),
+            _ => MountState::Foreign(entry),
         })
     }
 
@@ -378,7 +378,7 @@ impl Volume {
     }
 
     fn is_alive(&self, entry: &Entry, device: &Device) -> bool {
-        self.turn
+        self.guard
             .waits_for(format!("the file system on {}", device.path.display()));
         device.state != State::Lost && !file_system::has_failed(entry)
     }
@@ -390,12 +390,12 @@ impl Volume {
     }
 
     fn devices(&self) -> Result<Vec<Device>, Status> {
-        self.ask("to list its devices", block::list(&self.export_dir))
+        self.call_export("to list its devices", block::list(&self.export_dir))
             .map_err(refusal)
     }
 
-    fn ask<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
-        self.turn.waits_for(format!("the export {what}"));
+    fn call_export<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
+        self.guard.waits_for(format!("the export {what}"));
         self.runtime.block_on(call)
     }
 
@@ -425,11 +425,11 @@ fn occupied(entry: &Entry) -> Status {
 }
 
 fn refusal(error: AttachError) -> Status {
-    let words = error.to_string();
+    let message = error.to_string();
     match error {
-        AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(words),
-        AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(words),
-        AttachError::Unavailable(_) => Status::unavailable(words),
-        AttachError::NoExport(_) => Status::unavailable(format!("{words}: see the log of this node's export")),
+        AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(message),
+        AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(message),
+        AttachError::Unavailable(_) => Status::unavailable(message),
+        AttachError::NoExport(_) => Status::unavailable(format!("{message}: see the log of this node's export")),
     }
 }

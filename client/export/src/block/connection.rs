@@ -12,7 +12,7 @@ use cairn_client::driver::limits::ROUNDS_MAX;
 use cairn_client::driver::socket::{ReadOutcome, Readiness, Stream};
 use cairn_client::frontend::{
     Address, BlockDevice, Context, Departure, DeviceState, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup,
-    Plug, Tag, disk_id,
+    PlugPolicy, Tag, disk_id,
 };
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::ids::{GuestName, VolumeId};
@@ -25,8 +25,8 @@ use crate::limits::DESCRIBE_PAUSE;
 use crate::nbd::protocol::{
     CloseReason, ExportInfo, Input, Negotiated, RequestToken, Transmission, TransmissionLimits,
 };
-use crate::shared::Shared;
-use crate::takeover::{Client, Disk, Member};
+use crate::shared::ExportState;
+use crate::takeover::{Client, Disk, Registration};
 
 /// Tag of an operation that the export submits itself, as opposed to a request from the kernel.
 const OWN_TAG: Tag = Tag(usize::MAX);
@@ -34,12 +34,12 @@ const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
 
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
-pub(super) enum Order {
+pub(super) enum Command {
     /// Opens a volume or snapshot without claiming it. During a take-over its description is already known and is
     /// passed in.
     Open(String, Lookup, Option<Box<VolumeDescription>>),
     /// Claims the volume for this block device as soon as the volume is open.
-    Begin(BlockDevice),
+    Claim(BlockDevice),
     /// Serves a kernel socket. The fields are the socket, bytes already read from it, the read-only flag, and a channel
     /// that fires once the socket has closed and all its operations have finished. The channel carries whether the
     /// kernel removed the device.
@@ -47,9 +47,9 @@ pub(super) enum Order {
     Submit(VolumeOp, Reply),
     /// Fails all current and future requests, and records the given reason.
     Fail(String),
-    /// Releases the volume; must follow [`Order::Fail`]. The channel fires once the metadata servers have recorded the
+    /// Releases the volume; must follow [`Command::Fail`]. The channel fires once the metadata servers have recorded the
     /// release.
-    Goodbye(VolumeId, GuestName, oneshot::Sender<()>),
+    Release(VolumeId, GuestName, oneshot::Sender<()>),
 }
 
 /// Status that a block device's connection publishes to its `Handle`.
@@ -60,14 +60,14 @@ pub(super) struct Status {
     pub(super) disk: Option<(DiskId, String)>,
     /// Constructor of the error to report if the volume cannot be opened. `None` if there is no error, or only a
     /// transient one.
-    pub(super) refusal: Option<fn(String) -> AttachError>,
+    pub(super) open_error: Option<fn(String) -> AttachError>,
     pub(super) state: State,
     pub(super) reason: String,
     /// Size of the volume in bytes.
     pub(super) size: u64,
     /// Whether I/O is making progress: a kernel socket is connected, and it is either idle or completed a request since
     /// the last tick.
-    pub(super) is_flowing: bool,
+    pub(super) is_progressing: bool,
 }
 
 /// Controls a block device's connection from the tokio runtime. Dropping the handle closes the connection without
@@ -75,66 +75,66 @@ pub(super) struct Status {
 pub(super) struct Handle {
     /// Commands for the connection. Frontend messages are not used, because they are lost while a frontend moves to its
     /// volume's thread. The channel can be unbounded because each control call sends only a few commands.
-    orders: mpsc::UnboundedSender<Order>,
+    commands: mpsc::UnboundedSender<Command>,
     pub(super) status: watch::Receiver<Status>,
 }
 
 impl Handle {
     /// Starts a new connection. For a device restored from its record file, `disk` registers its volume for take-overs
     /// up front, because that volume may never be opened.
-    pub(super) fn start(export: &Arc<Shared>, disk: Option<Disk>) -> Handle {
-        let member = export.members.add();
+    pub(super) fn start(export: &Arc<ExportState>, disk: Option<Disk>) -> Handle {
+        let member = export.connections.add();
         if let Some(disk) = disk {
-            member.enter(disk);
+            member.register_disk(disk);
         }
         let (sender, orders) = mpsc::unbounded_channel();
         let (status, receiver) = watch::channel(Status {
             address: None,
             disk: None,
-            refusal: None,
+            open_error: None,
             state: State::Waiting,
             reason: WAITS_FOR_META.to_string(),
             size: 0,
-            is_flowing: false,
+            is_progressing: false,
         });
-        let port = export.block_port.get().expect("it starts with the export");
+        let port = export.block_spawner.get().expect("it starts with the export");
         port.send(Connection {
             export: export.clone(),
-            orders,
+            commands: orders,
             status,
-            wanted: None,
-            member,
+            pending_lookup: None,
+            registration: member,
             describe_at: None,
             guest: None,
             stage: Stage::Opening,
-            link: None,
-            own_ops: VecDeque::new(),
-            own_reply: None,
+            socket: None,
+            internal_ops: VecDeque::new(),
+            internal_reply: None,
         });
         Handle {
-            orders: sender,
+            commands: sender,
             status: receiver,
         }
     }
 
-    pub(super) fn send(&self, order: Order) {
-        let _ = self.orders.send(order);
-        if let Some(address) = self.now().address {
+    pub(super) fn send(&self, order: Command) {
+        let _ = self.commands.send(order);
+        if let Some(address) = self.status().address {
             address.send(());
         }
     }
 
-    pub(super) fn now(&self) -> Status {
+    pub(super) fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 }
 
 /// A frontend that receives new block device connections as messages and starts them on its I/O thread.
-pub(crate) struct Port(pub(crate) Arc<Shared>);
+pub(crate) struct Spawner(pub(crate) Arc<ExportState>);
 
-impl Frontend for Port {
+impl Frontend for Spawner {
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        self.0.block_port.get_or_init(|| cx.address());
+        self.0.block_spawner.get_or_init(|| cx.address());
         Ok(())
     }
 
@@ -156,21 +156,21 @@ enum Stage {
 }
 
 struct Connection {
-    export: Arc<Shared>,
-    orders: mpsc::UnboundedReceiver<Order>,
+    export: Arc<ExportState>,
+    commands: mpsc::UnboundedReceiver<Command>,
     status: watch::Sender<Status>,
-    wanted: Option<(String, Lookup)>,
+    pending_lookup: Option<(String, Lookup)>,
     describe_at: Option<Time>,
-    member: Member,
+    registration: Registration,
     guest: Option<BlockDevice>,
     stage: Stage,
-    link: Option<Link>,
-    own_ops: VecDeque<(VolumeOp, Reply)>,
-    own_reply: Option<Reply>,
+    socket: Option<KernelSocket>,
+    internal_ops: VecDeque<(VolumeOp, Reply)>,
+    internal_reply: Option<Reply>,
 }
 
 /// State of one NBD socket to the kernel.
-struct Link {
+struct KernelSocket {
     stream: Stream,
     readiness: Readiness,
     transmission: Transmission,
@@ -178,7 +178,7 @@ struct Link {
     is_broken: bool,
     is_removed: bool,
     /// Whether a request has completed since the last tick.
-    has_answered: bool,
+    has_completed: bool,
     ended: oneshot::Sender<bool>,
 }
 
@@ -192,23 +192,23 @@ impl Frontend for Connection {
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
         let may_read = matches!(event, Event::Turn);
         if !matches!(event, Event::Turn | Event::Resume) {
-            if self.member.follow(cx, &event) && self.member.must_leave() {
-                self.member.leave(cx);
+            if self.registration.poll_commands(cx, &event) && self.registration.must_close() {
+                self.registration.close(cx);
                 return Flow::Close;
             }
             // Do not process commands after `open`, because the frontend may be about to move to another thread.
-            if let Event::Described(answer) = event {
-                self.described(cx, self.member.screen(cx, answer));
+            if let Event::Described(result) = event {
+                self.handle_description(cx, self.registration.filter_lookup(cx, result));
                 return Flow::Wait;
             }
-            if !self.act(cx, event) {
+            if !self.process_event(cx, event) {
                 return Flow::Close;
             }
         }
         self.advance(cx);
         let flow = self.drive(cx, may_read);
-        if self.member.is_awaited() {
-            self.come_to_rest(cx);
+        if self.registration.is_awaited() {
+            self.report_quiescent(cx);
         }
         flow
     }
@@ -217,13 +217,13 @@ impl Frontend for Connection {
         if self.stage != Stage::InSession {
             return;
         }
-        if let Some(reply) = self.own_reply.take_if(|_| tag == OWN_TAG) {
+        if let Some(reply) = self.internal_reply.take_if(|_| tag == OWN_TAG) {
             let _ = reply.send(result);
-        } else if let Some(link) = &mut self.link {
+        } else if let Some(link) = &mut self.socket {
             // B4: on shutdown, drop the socket instead of replying. An error would reach the file system, whereas the
             // kernel retries an unanswered request.
             link.is_broken |= matches!(result, Err(VolumeError::Shutdown));
-            link.has_answered = true;
+            link.has_completed = true;
             link.transmission.complete(RequestToken(tag.0), result);
         }
     }
@@ -233,7 +233,7 @@ impl Frontend for Connection {
     }
 
     fn note(&mut self, _file: usize, event: &FileEvent) {
-        if let Some(link) = &mut self.link {
+        if let Some(link) = &mut self.socket {
             link.readiness.note(event);
         }
     }
@@ -241,97 +241,103 @@ impl Frontend for Connection {
 
 impl Connection {
     /// Handles `event` and any queued commands. Returns false if the connection should close.
-    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> bool {
+    fn process_event(&mut self, cx: &mut Context<'_>, event: Event) -> bool {
         match event {
             Event::Close(_) => return false,
             Event::Tick => self.tick(cx),
-            Event::Opened(Err(error)) => self.described(cx, Err(error)),
+            Event::Opened(Err(error)) => self.handle_description(cx, Err(error)),
             Event::Opened(Ok(volume)) => self.status.send_modify(|it| {
                 (it.address, it.size) = (Some(cx.address()), volume.size.0);
                 it.disk = Some((disk_id(&volume), volume.name));
             }),
             Event::Device(state) if self.stage == Stage::InSession => match state {
-                DeviceState::Waiting => self.tell(State::Waiting, WAITS_FOR_META.to_string()),
-                DeviceState::Serving => self.tell(State::Serving, String::new()),
-                DeviceState::Following => self.tell(State::Following, String::new()),
+                DeviceState::Waiting => self.publish_status(State::Waiting, WAITS_FOR_META.to_string()),
+                DeviceState::Serving => self.publish_status(State::Serving, String::new()),
+                DeviceState::Following => self.publish_status(State::Following, String::new()),
                 DeviceState::Busy(why) | DeviceState::Lost(why) => self.fail(why),
             },
             _ => {}
         }
-        while let Ok(order) = self.orders.try_recv() {
-            let may_move = matches!(order, Order::Open(_, _, Some(_)));
-            self.obey(cx, order);
+        while let Ok(order) = self.commands.try_recv() {
+            let may_move = matches!(order, Command::Open(_, _, Some(_)));
+            self.apply(cx, order);
             if may_move {
                 break;
             }
         }
-        !self.orders.is_closed() || !self.orders.is_empty()
+        !self.commands.is_closed() || !self.commands.is_empty()
     }
 
-    fn obey(&mut self, cx: &mut Context<'_>, order: Order) {
+    fn apply(&mut self, cx: &mut Context<'_>, order: Command) {
         match order {
-            Order::Open(name, lookup, described) => {
+            Command::Open(name, lookup, described) => {
                 match described {
-                    Some(volume) => self.described(cx, Ok(volume)),
+                    Some(volume) => self.handle_description(cx, Ok(volume)),
                     None => cx.describe(&name, lookup),
                 }
-                self.wanted = Some((name, lookup));
+                self.pending_lookup = Some((name, lookup));
             }
 
-            Order::Begin(guest) => self.guest = Some(guest),
-            Order::Serve(socket, unread, read_only, ended) => {
-                assert!(self.link.is_none(), "a device has one socket at a time");
-                let link = self.link.insert(Link::new(socket, &unread, read_only, ended));
+            Command::Claim(guest) => self.guest = Some(guest),
+            Command::Serve(socket, unread, read_only, ended) => {
+                assert!(self.socket.is_none(), "a device has one socket at a time");
+                let link = self.socket.insert(KernelSocket::new(socket, &unread, read_only, ended));
                 link.is_broken = cx
                     .watch(0, &link.stream, Interest::READABLE | Interest::WRITABLE)
                     .is_err();
             }
-            Order::Submit(..) if self.stage != Stage::InSession => {}
-            Order::Submit(op, reply) => {
-                self.own_ops.retain(|(_, reply)| !reply.is_closed());
-                self.own_ops.push_back((op, reply));
+            Command::Submit(..) if self.stage != Stage::InSession => {}
+            Command::Submit(op, reply) => {
+                self.internal_ops.retain(|(_, reply)| !reply.is_closed());
+                self.internal_ops.push_back((op, reply));
             }
-            Order::Fail(why) => self.fail(why),
-            Order::Goodbye(volume, name, reply) => {
+            Command::Fail(why) => self.fail(why),
+            Command::Release(volume, name, reply) => {
                 match std::mem::replace(&mut self.stage, Stage::Failed { is_in_session: false }) {
-                    Stage::Failed { is_in_session: true } => cx.end_session(Departure::Goodbye),
-                    _ if self.guest.as_ref().is_some_and(|it| matches!(it.plug, Plug::ReadOnly)) => {}
+                    Stage::Failed { is_in_session: true } => cx.end_session(Departure::Clean),
+                    _ if self
+                        .guest
+                        .as_ref()
+                        .is_some_and(|it| matches!(it.plug, PlugPolicy::ReadOnly)) => {}
                     _ => cx.guest_ended(volume, name),
                 }
-                cx.leave_and_tell(reply);
+                cx.leave_and_notify(reply);
             }
         }
     }
 
-    fn tell(&self, state: State, reason: String) {
+    fn publish_status(&self, state: State, reason: String) {
         self.status.send_modify(|it| (it.state, it.reason) = (state, reason));
     }
 
     fn tick(&mut self, cx: &mut Context<'_>) {
         if self.describe_at.take_if(|at| *at <= cx.now()).is_some()
-            && let Some((name, lookup)) = &self.wanted
+            && let Some((name, lookup)) = &self.pending_lookup
         {
             cx.describe(name, *lookup);
         }
-        let is_flowing = self.link.as_mut().is_some_and(|link| {
-            (std::mem::take(&mut link.has_answered) || link.transmission.is_idle()) && !link.is_broken
+        let is_flowing = self.socket.as_mut().is_some_and(|link| {
+            (std::mem::take(&mut link.has_completed) || link.transmission.is_idle()) && !link.is_broken
         });
         self.status.send_if_modified(|it| {
-            let before = (it.size, it.is_flowing);
-            (it.size, it.is_flowing) = (cx.size().unwrap_or(it.size), is_flowing);
-            before != (it.size, it.is_flowing)
+            let before = (it.size, it.is_progressing);
+            (it.size, it.is_progressing) = (cx.size().unwrap_or(it.size), is_flowing);
+            before != (it.size, it.is_progressing)
         });
     }
 
     /// Handles the result of a volume lookup. Errors that can be fixed, such as a missing key, are retried so that the
     /// I/O of an existing device waits instead of failing (B3).
-    fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
-        let error = match answer {
+    fn handle_description(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
+        let error = match result {
             _ if self.stage != Stage::Opening => return,
             Ok(volume) => {
                 let read_only = self.export.is_read_only(&volume.name)
-                    || self.guest.as_ref().is_some_and(|it| it.plug == Plug::ReadOnly);
-                if self.member.enter(Disk::new(disk_id(&volume), &volume.name, read_only)) {
+                    || self.guest.as_ref().is_some_and(|it| it.plug == PlugPolicy::ReadOnly);
+                if self
+                    .registration
+                    .register_disk(Disk::new(disk_id(&volume), &volume.name, read_only))
+                {
                     return cx.open(volume);
                 }
                 OpenError::Shutdown
@@ -344,7 +350,7 @@ impl Connection {
             _ => Some(AttachError::Refused),
         };
         self.status
-            .send_modify(|it| (it.refusal, it.reason) = (refusal, error.to_string()));
+            .send_modify(|it| (it.open_error, it.reason) = (refusal, error.to_string()));
         match error {
             OpenError::NotFound(_) => self.fail(error.to_string()),
             _ => self.describe_at = Some(cx.now() + DESCRIBE_PAUSE),
@@ -356,11 +362,11 @@ impl Connection {
             return;
         }
         let is_in_session = self.stage == Stage::InSession;
-        self.tell(State::Lost, why);
-        (self.stage, self.own_reply) = (Stage::Failed { is_in_session }, None);
-        self.own_ops.clear();
+        self.publish_status(State::Lost, why);
+        (self.stage, self.internal_reply) = (Stage::Failed { is_in_session }, None);
+        self.internal_ops.clear();
         // Fail the in-flight requests now, because they might otherwise wait for a quorum forever.
-        if let Some(Link { transmission, .. }) = &mut self.link {
+        if let Some(KernelSocket { transmission, .. }) = &mut self.socket {
             for token in Vec::from_iter(transmission.tokens()) {
                 transmission.complete(token, Err(VolumeError::Fenced));
             }
@@ -368,12 +374,13 @@ impl Connection {
     }
 
     /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
-    fn come_to_rest(&mut self, cx: &Context<'_>) {
-        let Some((link, guest)) = self.link.as_mut().zip(self.guest.as_ref()) else {
-            return self.member.rest(cx);
+    fn report_quiescent(&mut self, cx: &Context<'_>) {
+        let Some((link, guest)) = self.socket.as_mut().zip(self.guest.as_ref()) else {
+            return self.registration.report_quiescent(cx);
         };
         if let Some(unread) = link.transmission.park() {
-            self.member.pack(cx, Client::Block(guest.name.0), unread, &link.stream);
+            self.registration
+                .transfer(cx, Client::Block(guest.name.0), unread, &link.stream);
         }
     }
 
@@ -385,19 +392,19 @@ impl Connection {
             cx.begin_device(guest);
             self.stage = Stage::InSession;
         }
-        if !self.own_ops.is_empty()
-            && self.own_reply.is_none()
+        if !self.internal_ops.is_empty()
+            && self.internal_reply.is_none()
             && cx.has_room(true)
-            && let Some((op, reply)) = self.own_ops.pop_front()
+            && let Some((op, reply)) = self.internal_ops.pop_front()
         {
-            self.own_reply = Some(reply);
+            self.internal_reply = Some(reply);
             cx.submit(OWN_TAG, op, false);
         }
     }
 
     fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Flow {
-        if let Some(link) = self.link.as_mut().filter(|link| !link.is_broken) {
-            link.transmission.set_paused(self.member.is_paused());
+        if let Some(link) = self.socket.as_mut().filter(|link| !link.is_broken) {
+            link.transmission.set_paused(self.registration.is_paused());
             link.is_broken = link.drive(cx, self.stage, may_read).is_err();
             cx.hold(link.transmission.held_bytes());
             if link.is_removed {
@@ -408,16 +415,19 @@ impl Connection {
         // 1. The kernel resends write w1 on the new socket and gets a response.
         // 2. The kernel writes w2 to the same block.
         // 3. The original w1 completes and overwrites w2.
-        if let Some(link) = self.link.take_if(|it| it.is_broken && it.transmission.in_flight() == 0) {
+        if let Some(link) = self
+            .socket
+            .take_if(|it| it.is_broken && it.transmission.in_flight() == 0)
+        {
             cx.unwatch(0);
             cx.hold(0);
-            self.status.send_modify(|it| it.is_flowing = false);
+            self.status.send_modify(|it| it.is_progressing = false);
             let _ = link.ended.send(link.is_removed);
         }
-        if cx.is_draining() && self.link.as_ref().is_none_or(|link| link.transmission.is_idle()) {
+        if cx.is_draining() && self.socket.as_ref().is_none_or(|link| link.transmission.is_idle()) {
             return Flow::Close;
         }
-        let link = self.link.as_mut().filter(|it| it.readiness.readable && !it.is_broken);
+        let link = self.socket.as_mut().filter(|it| it.readiness.readable && !it.is_broken);
         match link.and_then(|link| link.transmission.read_target()) {
             Some(_) => Flow::Again,
             None => Flow::Wait,
@@ -425,8 +435,8 @@ impl Connection {
     }
 }
 
-impl Link {
-    fn new(socket: UnixStream, unread: &[u8], read_only: bool, ended: oneshot::Sender<bool>) -> Link {
+impl KernelSocket {
+    fn new(socket: UnixStream, unread: &[u8], read_only: bool, ended: oneshot::Sender<bool>) -> KernelSocket {
         // No size limit is needed here: the volume layer checks each request against the volume's current size.
         let size = u64::MAX;
         let negotiated = Negotiated {
@@ -435,13 +445,13 @@ impl Link {
             structured: false,
             contexts: Vec::new(),
         };
-        Link {
+        KernelSocket {
             stream: Stream::Unix(mio::net::UnixStream::from_std(socket)),
             readiness: Readiness::default(),
             transmission: Transmission::new(negotiated, unread, TransmissionLimits::default()),
             is_broken: false,
             is_removed: false,
-            has_answered: false,
+            has_completed: false,
             ended,
         }
     }

@@ -1,4 +1,4 @@
-//! Tracks all block devices of an export and handles each [`Call`] from the control socket.
+//! Tracks all block devices of an export and handles each [`BlockRequest`] from the control socket.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
-use cairn_client::frontend::{DiskId, Lookup, Plug};
+use cairn_client::frontend::{DiskId, Lookup, PlugPolicy};
 use cairn_proto::ids::{ClusterId, GuestName, Layer, VolumeId};
 use cairn_proto::shell::quote_path;
 use metrics::{counter, gauge};
@@ -16,45 +16,45 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 use tokio::sync::{RwLock, oneshot};
 
-use super::connection::{Handle, Order};
-use super::keeper::{Hangup, Keeper, wait};
-use super::record::{Record, Records};
-use super::{Attach, Attached, Call, Device, Disk, Driver, State, kernel};
+use super::connection::{Command, Handle};
+use super::record::{Record, RecordDir};
+use super::supervisor::{Hangup, Supervisor, wait};
+use super::{AttachOutcome, AttachRequest, BlockRequest, Device, Disk, Driver, State, kernel};
 use crate::AttachError;
 use crate::limits::{BLOCK_DEVICES_MAX, BLOCK_LABEL_BYTES_MAX};
-use crate::listen::make_own_dir;
-use crate::shared::Shared;
-use crate::takeover::{self, Client, Parcel};
+use crate::listen::create_private_dir;
+use crate::shared::ExportState;
+use crate::takeover::{self, Client, PassedConnection};
 
 pub(crate) struct Devices {
-    export: Arc<Shared>,
+    export: Arc<ExportState>,
     cluster: String,
-    records: Records,
+    records: RecordDir,
     table: Mutex<Table>,
-    is_ending: Arc<RwLock<bool>>,
+    is_shutting_down: Arc<RwLock<bool>>,
 }
 
 #[derive(Default)]
 struct Table {
-    by_guest: BTreeMap<String, Arc<Keeper>>,
+    by_guest: BTreeMap<String, Arc<Supervisor>>,
     /// Records of devices that this process has found but does not serve yet.
-    awaited: Vec<Record>,
+    unserved: Vec<Record>,
     /// Per-disk locks that serialize attach requests.
-    turns: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
+    attach_locks: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
 }
 
 impl Devices {
     /// Loads the device records in `dir` and resumes serving those devices under their previous guest names (B1).
-    pub(crate) fn start(export: Arc<Shared>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
-        let records = Records::of(dir);
-        let found = make_own_dir(&records.0, 0o700).and_then(|()| records.load());
+    pub(crate) fn start(export: Arc<ExportState>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
+        let records = RecordDir::of(dir);
+        let found = create_private_dir(&records.0, 0o700).and_then(|()| records.load());
         let found = found.map_err(|error| io::Error::other(format!("{}: {error}", records.0.display())))?;
         let devices = Arc::new(Devices {
             export,
             cluster: cluster.to_string(),
             records,
             table: Mutex::default(),
-            is_ending: Arc::default(),
+            is_shutting_down: Arc::default(),
         });
         for Record { device, .. } in found.iter().filter(|it| it.has_device()) {
             let why = match device.cluster == devices.cluster {
@@ -73,31 +73,31 @@ impl Devices {
             gauge!("cairn_export_block_devices", "state" => state.to_string()).increment(0);
         }
         if devices.export.is_accepting() {
-            devices.table().awaited = found;
-            devices.take_up(|_| true, &BTreeMap::new(), Vec::new());
+            devices.table().unserved = found;
+            devices.adopt(|_| true, &BTreeMap::new(), Vec::new());
         }
         Ok(devices)
     }
 
     /// Reloads the record files and remembers the devices that this process does not serve yet.
-    pub(crate) fn find_records(&self) -> io::Result<()> {
+    pub(crate) fn reload_records(&self) -> io::Result<()> {
         let mut found = self.records.load()?;
         let mut table = self.table();
         table.by_guest.retain(|_, it| it.handle.status.has_changed().is_ok());
         found.retain(|it| !table.by_guest.contains_key(&it.device.guest));
-        table.awaited = found;
+        table.unserved = found;
         Ok(())
     }
 
     /// Starts serving the recorded devices whose volume id satisfies `is_given`. `parcels` holds their kernel sockets,
     /// if the old process has passed them in a take-over.
-    pub(crate) fn take_up(
+    pub(crate) fn adopt(
         self: &Arc<Self>,
         is_given: impl Fn(u64) -> bool,
         prepared: &BTreeMap<DiskId, Box<VolumeDescription>>,
-        mut parcels: Vec<Parcel>,
+        mut parcels: Vec<PassedConnection>,
     ) {
-        let records = Vec::from_iter(self.table().awaited.extract_if(.., |it| is_given(it.device.volume)));
+        let records = Vec::from_iter(self.table().unserved.extract_if(.., |it| is_given(it.device.volume)));
         for mut record in records {
             self.records.refresh(&mut record);
             let device = &record.device;
@@ -105,50 +105,54 @@ impl Devices {
             let parcel = parcels.extract_if(.., |it| it.state.client == client).next();
             let id = (VolumeId(device.volume), record.snapshot.map(Layer));
             let disk = takeover::Disk::new(id, &device.name, device.read_only);
-            let keeper = self.keeper(Handle::start(&self.export, Some(disk)), record.clone());
-            keeper.begin(Plug::Resumed);
+            let keeper = self.new_supervisor(Handle::start(&self.export, Some(disk)), record.clone());
+            keeper.claim(PlugPolicy::Resumed);
             if device.state == State::Lost {
-                keeper.handle.send(Order::Fail(device.reason.clone()));
+                keeper.handle.send(Command::Fail(device.reason.clone()));
             } else if parcel.as_ref().is_some_and(|it| it.state.is_refused) {
-                keeper.handle.send(Order::Fail("it has lost its disk".to_string()));
+                keeper.handle.send(Command::Fail("it has lost its disk".to_string()));
             } else if record.has_device() && (device.driver == Driver::Nbd || parcel.is_some()) {
                 tracing::info!(volume = device.name, "taking up {}", device.path.display());
-                keeper.handle.send(Order::Open(
+                keeper.handle.send(Command::Open(
                     device.name.clone(),
                     record.lookup(),
                     prepared.get(&id).cloned(),
                 ));
             }
-            let hangup = parcel.map(|Parcel { state, socket }| {
+            let hangup = parcel.map(|PassedConnection { state, socket }| {
                 let (ended, hangup) = oneshot::channel();
                 keeper
                     .handle
-                    .send(Order::Serve(socket.into(), state.unread, device.read_only, ended));
+                    .send(Command::Serve(socket.into(), state.unread, device.read_only, ended));
                 hangup
             });
-            self.keep(keeper, hangup);
+            self.supervise(keeper, hangup);
         }
     }
 
     /// Resumes service after a failed take-over, including the devices that had already moved to the new process.
-    pub(crate) async fn serve_on(self: &Arc<Self>) {
-        // A resize that blocked `end` may still be running, so take the write lock only if necessary.
-        if *self.is_ending.read().await {
-            *self.is_ending.write().await = false;
+    pub(crate) async fn resume_serving(self: &Arc<Self>) {
+        // A resize that blocked `begin_shutdown` may still be running, so take the write lock only if necessary.
+        if *self.is_shutting_down.read().await {
+            *self.is_shutting_down.write().await = false;
         }
-        match self.find_records() {
-            Ok(()) => self.take_up(|_| true, &BTreeMap::new(), Vec::new()),
+        match self.reload_records() {
+            Ok(()) => self.adopt(|_| true, &BTreeMap::new(), Vec::new()),
             Err(error) => tracing::error!("block devices wait until the export is restarted: {error}"),
         }
     }
 
     /// Waits for the resizes in progress and prevents new ones from starting.
-    pub(crate) async fn end(&self) {
-        *self.is_ending.write().await = true;
+    pub(crate) async fn begin_shutdown(&self) {
+        *self.is_shutting_down.write().await = true;
     }
 
-    pub(crate) async fn answer(self: &Arc<Self>, call: Call, caller: &UnixStream) -> Result<Value, AttachError> {
-        let awaited = self.table().awaited.clone();
+    pub(crate) async fn handle_request(
+        self: &Arc<Self>,
+        call: BlockRequest,
+        caller: &UnixStream,
+    ) -> Result<Value, AttachError> {
+        let awaited = self.table().unserved.clone();
         let find = |guest: &str| {
             if awaited.iter().any(|it| it.device.guest == guest) {
                 return Err(AttachError::Unavailable(format!("{}: try again", OpenError::Withheld)));
@@ -160,23 +164,23 @@ impl Devices {
                 .ok_or(AttachError::NotAttached)
         };
         Ok(match call {
-            Call::Attach(request) => json!(self.attach(&request, caller).await?),
-            Call::List => {
+            BlockRequest::Attach(request) => json!(self.attach(&request, caller).await?),
+            BlockRequest::List => {
                 let awaited = awaited
                     .iter()
                     .filter(|it| it.has_device())
-                    .map(|it| it.clone().waiting(&OpenError::Withheld.to_string()));
+                    .map(|it| it.clone().unserved_device(&OpenError::Withheld.to_string()));
                 json!(Vec::from_iter(
-                    self.keepers().iter().map(|it| it.device()).chain(awaited)
+                    self.supervisors().iter().map(|it| it.device()).chain(awaited)
                 ))
             }
-            Call::Grow(guest) => json!(self.grow(&*find(&guest)?).await?),
-            Call::Retire(guest) => {
+            BlockRequest::Grow(guest) => json!(self.grow(&*find(&guest)?).await?),
+            BlockRequest::Retire(guest) => {
                 let keeper = find(&guest)?;
                 keeper.retire("it has made way for another device").await?;
                 json!(keeper.device())
             }
-            Call::Remove(guest) => {
+            BlockRequest::Remove(guest) => {
                 find(&guest)?.remove().await?;
                 self.table().by_guest.remove(&guest);
                 Value::Null
@@ -184,13 +188,17 @@ impl Devices {
         })
     }
 
-    async fn attach(self: &Arc<Self>, request: &Attach, caller: &UnixStream) -> Result<Attached, AttachError> {
+    async fn attach(
+        self: &Arc<Self>,
+        request: &AttachRequest,
+        caller: &UnixStream,
+    ) -> Result<AttachOutcome, AttachError> {
         let (name, lookup) = self.check(request).await?;
         let (mut handle, disk, name) = self.open(name, lookup).await?;
-        let _turn = self.turn_of(disk).lock_owned().await;
-        let record = self.new_record(request, disk, name.clone(), handle.now().size);
-        if let Some(keeper) = self.keepers().into_iter().find(|it| is_like(it, &record)) {
-            match attach_again(&keeper, &record.device).await {
+        let _turn = self.attach_lock(disk).lock_owned().await;
+        let record = self.new_record(request, disk, name.clone(), handle.status().size);
+        if let Some(keeper) = self.supervisors().into_iter().find(|it| is_reusable(it, &record)) {
+            match reattach(&keeper, &record.device).await {
                 // The existing device has just turned out to be lost, and so has the attachment that `handle` shares
                 // with it. Reopen the volume.
                 Err(AttachError::Held(_)) => (handle, ..) = self.open(name, record.lookup()).await?,
@@ -201,22 +209,26 @@ impl Devices {
             let why = format!("this export has {BLOCK_DEVICES_MAX} block devices: detach some");
             return Err(AttachError::Refused(why));
         }
-        let keeper = self.keeper(handle, record);
+        let keeper = self.new_supervisor(handle, record);
         match keeper
-            .create(if request.force { Plug::Forced } else { Plug::New })
+            .create(if request.force {
+                PlugPolicy::Forced
+            } else {
+                PlugPolicy::New
+            })
             .await
         {
             Ok((hangup, has_data)) => {
                 let device = keeper.device();
                 let is_new = true;
                 tracing::info!(volume = device.name, "attached as {}", device.path.display());
-                self.keep(keeper.clone(), Some(hangup));
+                self.supervise(keeper.clone(), Some(hangup));
                 // If the caller has disconnected, no program would know about the device, and it would hold the volume
                 // forever.
                 if matches!(recv(caller, &mut [0u8; 1], RecvFlags::DONTWAIT), Ok((0, _))) {
                     keeper.remove().await?;
                 }
-                Ok(Attached {
+                Ok(AttachOutcome {
                     device,
                     is_new,
                     has_data,
@@ -224,7 +236,7 @@ impl Devices {
             }
             Err(error) => {
                 if keeper.remove().await.is_err() {
-                    self.keep(keeper, None);
+                    self.supervise(keeper, None);
                 }
                 Err(error)
             }
@@ -233,7 +245,7 @@ impl Devices {
 
     /// Validates `request` as far as possible before the volume is taken from any other guest. Returns the name and
     /// lookup key of the volume.
-    async fn check(&self, request: &Attach) -> Result<(String, Lookup), AttachError> {
+    async fn check(&self, request: &AttachRequest) -> Result<(String, Lookup), AttachError> {
         let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
         if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {
             let why = format!("a family or a label has 1 to {BLOCK_LABEL_BYTES_MAX} bytes");
@@ -259,18 +271,18 @@ impl Devices {
     /// size.
     async fn open(&self, name: String, lookup: Lookup) -> Result<(Handle, DiskId, String), AttachError> {
         let handle = Handle::start(&self.export, None);
-        handle.send(Order::Open(name, lookup, None));
-        let status = wait(&handle, |it| it.disk.is_some() || it.refusal.is_some()).await?;
+        handle.send(Command::Open(name, lookup, None));
+        let status = wait(&handle, |it| it.disk.is_some() || it.open_error.is_some()).await?;
         match status.disk {
             Some((disk, name)) => Ok((handle, disk, name)),
-            None => Err(status.refusal.expect("it was waited for")(status.reason)),
+            None => Err(status.open_error.expect("it was waited for")(status.reason)),
         }
     }
 
-    async fn grow(&self, keeper: &Keeper) -> Result<Device, AttachError> {
+    async fn grow(&self, keeper: &Supervisor) -> Result<Device, AttachError> {
         let device = keeper.device();
         let lookup = keeper.record().lookup();
-        let size = self.open(device.name, lookup).await?.0.now().size;
+        let size = self.open(device.name, lookup).await?.0.status().size;
         if device.driver == Driver::Loop && size > device.size {
             return Err(AttachError::Refused(
                 "a loop device can't grow: attach it anew".to_string(),
@@ -280,7 +292,7 @@ impl Devices {
         Ok(keeper.device())
     }
 
-    fn new_record(&self, request: &Attach, (volume, snapshot): DiskId, name: String, size: u64) -> Record {
+    fn new_record(&self, request: &AttachRequest, (volume, snapshot): DiskId, name: String, size: u64) -> Record {
         let device = Device {
             path: PathBuf::new(),
             guest: GuestName(*cairn_trust::random()).to_string(),
@@ -302,16 +314,16 @@ impl Devices {
         }
     }
 
-    fn keeper(&self, handle: Handle, record: Record) -> Arc<Keeper> {
-        Arc::new(Keeper::new(
+    fn new_supervisor(&self, handle: Handle, record: Record) -> Arc<Supervisor> {
+        Arc::new(Supervisor::new(
             handle,
             self.records.clone(),
             record,
-            self.is_ending.clone(),
+            self.is_shutting_down.clone(),
         ))
     }
 
-    fn keep(self: &Arc<Self>, keeper: Arc<Keeper>, hangup: Option<Hangup>) {
+    fn supervise(self: &Arc<Self>, keeper: Arc<Supervisor>, hangup: Option<Hangup>) {
         let devices = self.clone();
         let guest = keeper.device().guest;
         self.table().by_guest.insert(guest.clone(), keeper.clone());
@@ -324,14 +336,14 @@ impl Devices {
         });
     }
 
-    fn keepers(&self) -> Vec<Arc<Keeper>> {
+    fn supervisors(&self) -> Vec<Arc<Supervisor>> {
         let mut all = Vec::from_iter(self.table().by_guest.values().cloned());
         all.retain(|it| it.record().has_device());
         all
     }
 
-    fn turn_of(&self, disk: DiskId) -> Arc<tokio::sync::Mutex<()>> {
-        let turns = &mut self.table().turns;
+    fn attach_lock(&self, disk: DiskId) -> Arc<tokio::sync::Mutex<()>> {
+        let turns = &mut self.table().attach_locks;
         turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = turns.get(&disk).and_then(Weak::upgrade).unwrap_or_default();
         turns.insert(disk, Arc::downgrade(&turn));
@@ -344,7 +356,7 @@ impl Devices {
 }
 
 /// Returns whether the existing device of `keeper` can be reused for the request described by `new`.
-fn is_like(keeper: &Keeper, new: &Record) -> bool {
+fn is_reusable(keeper: &Supervisor, new: &Record) -> bool {
     let key = |it: &Record| {
         let Device {
             driver,
@@ -359,16 +371,16 @@ fn is_like(keeper: &Keeper, new: &Record) -> bool {
     is_same && keeper.device().state != State::Lost
 }
 
-async fn attach_again(keeper: &Keeper, wanted: &Device) -> Result<Attached, AttachError> {
-    keeper.note(|record| record.device.name.clone_from(&wanted.name))?;
+async fn reattach(keeper: &Supervisor, wanted: &Device) -> Result<AttachOutcome, AttachError> {
+    keeper.update_record(|record| record.device.name.clone_from(&wanted.name))?;
     if wanted.driver == Driver::Nbd {
         // An interrupted detach may have left the device marked for removal on last close.
-        if !keeper.in_kernel(kernel::nbd::keep).await? {
+        if !keeper.in_kernel(kernel::nbd::persist).await? {
             keeper.remove().await?;
         }
         keeper.grow_to(wanted.size).await?;
     }
-    Ok(Attached {
+    Ok(AttachOutcome {
         has_data: keeper.has_data().await?,
         device: keeper.device(),
         is_new: false,

@@ -1,14 +1,14 @@
 //! Exposes volumes as block devices of this host, using the kernel's NBD client. See rules B1 to B7 in `DESIGN.md`.
 //!
-//! Reading order: this file (public types), `calls` (client side of the control requests), `devices` (server side),
-//! `keeper` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and `kernel`.
+//! Reading order: this file (public types), `control_client` (client side of the control requests), `devices` (server side),
+//! `supervisor` (lifecycle of one device), `connection` (its I/O), `record` (its persistent state), and `kernel`.
 
-mod calls;
 mod connection;
+mod control_client;
 mod devices;
-mod keeper;
 mod kernel;
 mod record;
+mod supervisor;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,9 +16,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::calls::Call;
-pub use self::calls::{attach, detach, grow, list, retire};
-pub(crate) use self::connection::Port;
+pub(crate) use self::connection::Spawner;
+pub(crate) use self::control_client::BlockRequest;
+pub use self::control_client::{attach, detach, grow, list, retire};
 pub(crate) use self::devices::Devices;
 
 /// Kernel driver that provides a block device.
@@ -50,7 +50,7 @@ pub enum Disk {
 
 /// A request to expose a volume or snapshot as a block device of this host.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attach {
+pub struct AttachRequest {
     /// Volume or snapshot to expose.
     pub disk: Disk,
     /// Kernel driver to use for the block device.
@@ -66,10 +66,10 @@ pub struct Attach {
     pub label: String,
 }
 
-impl Attach {
+impl AttachRequest {
     /// Creates a request for a writable block device with default options.
-    pub fn new(disk: Disk) -> Attach {
-        Attach {
+    pub fn new(disk: Disk) -> AttachRequest {
+        AttachRequest {
             disk,
             driver: Driver::default(),
             read_only: false,
@@ -115,9 +115,9 @@ pub struct Device {
     pub driver: Driver,
     /// Whether the block device rejects writes.
     pub read_only: bool,
-    /// Family (one run of a VM across its live migrations) given in the attach request. See [`Attach::family`].
+    /// Family (one run of a VM across its live migrations) given in the attach request. See [`AttachRequest::family`].
     pub family: Option<String>,
-    /// Caller-chosen label given in the attach request. See [`Attach::label`].
+    /// Caller-chosen label given in the attach request. See [`AttachRequest::label`].
     pub label: String,
     /// Whether I/O on the block device is currently served, blocked or failing.
     pub state: State,
@@ -127,7 +127,7 @@ pub struct Device {
 
 /// Result of a successful [`attach`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attached {
+pub struct AttachOutcome {
     /// The attached block device.
     #[serde(flatten)]
     pub device: Device,

@@ -40,7 +40,7 @@ impl Record {
 
     /// Returns the device's description for the case that no process is serving it. `why` becomes the reason, unless
     /// the device is lost.
-    pub(super) fn waiting(self, why: &str) -> Device {
+    pub(super) fn unserved_device(self, why: &str) -> Device {
         let mut device = self.device;
         device.size = kernel::size(&device).unwrap_or_default();
         if device.state != State::Lost {
@@ -52,11 +52,11 @@ impl Record {
 
 /// The directory that holds the block device record files.
 #[derive(Clone)]
-pub(super) struct Records(pub(super) PathBuf);
+pub(super) struct RecordDir(pub(super) PathBuf);
 
-impl Records {
-    pub(super) fn of(export_dir: &Path) -> Records {
-        Records(export_dir.join("block"))
+impl RecordDir {
+    pub(super) fn of(export_dir: &Path) -> RecordDir {
+        RecordDir(export_dir.join("block"))
     }
 
     /// Reads all record files. Each device's path is set to where the kernel currently shows its guest name (B2).

@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
 use crate::limits::CONTROL_BYTES_MAX;
-use crate::shared::Shared;
+use crate::shared::ExportState;
 
 /// Freeze orders in progress, keyed by order id.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct Freezes(BTreeMap<String, Freeze>);
 /// One freeze in progress. Dropping this value closes the connection to the helper service, which thaws the guest.
 struct Freeze {
     thaw: Arc<Notify>,
-    answer: watch::Receiver<Option<FreezeAnswer>>,
+    response: watch::Receiver<Option<FreezeAnswer>>,
 }
 
 impl Freezes {
@@ -34,16 +34,16 @@ impl Freezes {
         self.0.is_empty()
     }
 
-    pub(super) fn answers(&self) -> Vec<FreezeAnswer> {
+    pub(super) fn responses(&self) -> Vec<FreezeAnswer> {
         self.0
             .values()
-            .filter_map(|freeze| freeze.answer.borrow().clone())
+            .filter_map(|freeze| freeze.response.borrow().clone())
             .collect()
     }
 
     /// Synchronizes with `orders`, the leader's complete list of open freeze orders: starts new ones, thaws where
     /// requested, and drops the rest.
-    pub(super) fn follow(&mut self, export: &Arc<Shared>, orders: Vec<FreezeOrder>) {
+    pub(super) fn reconcile(&mut self, export: &Arc<ExportState>, orders: Vec<FreezeOrder>) {
         let mut former = std::mem::take(&mut self.0);
         for order in orders {
             let freeze = former
@@ -58,15 +58,15 @@ impl Freezes {
 }
 
 impl Freeze {
-    fn begin(export: Arc<Shared>, order: FreezeOrder) -> Freeze {
-        let (sender, answer) = watch::channel(None);
+    fn begin(export: Arc<ExportState>, order: FreezeOrder) -> Freeze {
+        let (sender, response) = watch::channel(None);
         let thaw = Arc::new(Notify::new());
         let freeze = Freeze {
             thaw: thaw.clone(),
-            answer,
+            response,
         };
         tokio::spawn(async move {
-            let guest = order.guest.and_then(|guest| guest.known()).unwrap_or_default();
+            let guest = order.guest.and_then(|guest| guest.to_guest()).unwrap_or_default();
             let say = |thawed, failure| {
                 drop(sender.send(Some(FreezeAnswer {
                     id: order.id.clone(),
@@ -77,13 +77,13 @@ impl Freeze {
             let held = match order.resumes {
                 true => Err(io::Error::other("the export has restarted meanwhile")),
                 false => tokio::select! {
-                    held = hold(&export, &guest, &thaw, || say(false, None)) => held,
+                    held = hold_frozen(&export, &guest, &thaw, || say(false, None)) => held,
                     () = sender.closed() => Err(io::Error::other("the leader has given up")),
                 },
             };
             if let Err(why) = &held {
                 export.freeze_failures.increment(1);
-                tracing::warn!("{} is not frozen for its snapshot: {why}", guest.words);
+                tracing::warn!("{} is not frozen for its snapshot: {why}", guest.description);
             }
             say(held.is_ok(), held.err().map(|why| why.to_string()));
         });
@@ -93,7 +93,7 @@ impl Freeze {
 
 /// Freezes `guest`, calls `frozen`, and thaws the guest when `thaw` is notified. Succeeds only if the guest stayed
 /// frozen for that entire interval.
-async fn hold(export: &Shared, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
+async fn hold_frozen(export: &ExportState, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
     let libvirt = export.config.libvirt.as_ref();
     let libvirt = libvirt.ok_or_else(|| io::Error::other("its host lacks `libvirt = true` under [export]"))?;
     let process = guest.process.filter(|process| !has_guest_ended(guest.name, *process));

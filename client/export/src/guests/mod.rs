@@ -19,10 +19,10 @@ use cairn_proto::ids::ExportId;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::freeze::Freezes;
-pub(crate) use self::roster::{Link, Plug, Roster};
-use crate::control::{Verb, ask_sockets};
+pub(crate) use self::roster::{DomainProcess, PlugGuard, Roster};
+use crate::control::{SocketOp, send_socket_request};
 use crate::limits::{FULL_LOOK_EVERY, GUEST_REPORT_DEADLINE, GUEST_REPORT_PAUSE, OFFER_AGAIN, PROCESS_LOOK_PAUSE};
-use crate::shared::Shared;
+use crate::shared::ExportState;
 
 /// Settings for libvirt integration, in which the export creates vhost-user sockets for VMs automatically.
 #[derive(Clone, Debug)]
@@ -36,14 +36,14 @@ pub struct Libvirt {
 
 /// Runs the background tasks for VMs (reports, process scans, reconnects) for the lifetime of the export. During a
 /// take-over they run only in the process that accepts connections.
-pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
+pub(crate) async fn run_background_tasks(export: Arc<ExportState>, meta: MetaClient, id: ExportId) {
     let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
     loop {
         export.until_accepting(true).await;
         let work = async {
             tokio::join!(
                 report(&export, meta.clone(), id),
-                look_around(&export),
+                scan_processes(&export),
                 reconnect::run(&export)
             )
         };
@@ -54,7 +54,7 @@ pub(crate) async fn tend(export: Arc<Shared>, meta: MetaClient, id: ExportId) {
     }
 }
 
-async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {
+async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
     let roster = &export.roster;
     let mut freezes = Freezes::default();
     let mut last_event = 0;
@@ -67,15 +67,15 @@ async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {
             export_id: id.to_string(),
             plugged: roster.plugged(),
             dead: roster.dead(),
-            freezes: freezes.answers(),
+            freezes: freezes.responses(),
             volumes_after_event: export.config.libvirt.is_some().then_some(last_event),
         };
         match meta.report_guests(request).await {
-            Ok(answer) => {
-                roster.heard(&answer.forgotten);
-                freezes.follow(export, answer.freezes);
-                last_event = answer.last_event;
-                for name in answer.volumes.into_iter().filter(|name| export.serves(name)) {
+            Ok(response) => {
+                roster.handle_response(&response.forgotten);
+                freezes.reconcile(export, response.freezes);
+                last_event = response.last_event;
+                for name in response.volumes.into_iter().filter(|name| export.serves(name)) {
                     offer(export, name).await;
                 }
             }
@@ -91,11 +91,11 @@ async fn report(export: &Arc<Shared>, meta: MetaClient, id: ExportId) {
 
 /// Periodically scans the host's processes for dead guests and for QEMUs that need a socket. Works without the metadata
 /// servers.
-async fn look_around(export: &Arc<Shared>) {
+async fn scan_processes(export: &Arc<ExportState>) {
     if export.config.libvirt.is_none() {
         return;
     }
-    let mut search = qemu::Search::default();
+    let mut search = qemu::ProcessScanner::default();
     for round in (0..FULL_LOOK_EVERY).cycle() {
         let shared = export.clone();
         let look = tokio::task::spawn_blocking(move || {
@@ -103,7 +103,7 @@ async fn look_around(export: &Arc<Shared>) {
                 shared.roster.find_dead();
             }
             shared.roster.save();
-            (search.wanted_sockets(&shared.config, round == 0), search)
+            (search.needed_sockets(&shared.config, round == 0), search)
         });
         let Ok((names, rest)) = look.await else { return };
         search = rest;
@@ -114,9 +114,9 @@ async fn look_around(export: &Arc<Shared>) {
     }
 }
 
-async fn offer(export: &Shared, name: String) {
+async fn offer(export: &ExportState, name: String) {
     if let Some(sockets) = export.vhost_sockets.get() {
         // The sockets frontend logs any failure itself.
-        let _ = ask_sockets(sockets, name, Verb::Offer).await;
+        let _ = send_socket_request(sockets, name, SocketOp::Offer).await;
     }
 }

@@ -11,16 +11,16 @@ use crate::vhost::socket_name;
 use crate::{ExportConfig, SocketAccess};
 
 #[derive(Default)]
-pub(super) struct Search {
+pub(super) struct ProcessScanner {
     /// Process ids found by the last two full scans, oldest first. Any process newer than the older scan is rechecked,
     /// because it may still exec QEMU.
     seen: [BTreeSet<u32>; 2],
 }
 
-impl Search {
+impl ProcessScanner {
     /// Returns the names of the sockets that QEMU processes need. Long-running processes are reread only if `is_full`
     /// is set.
-    pub(super) fn wanted_sockets(&mut self, config: &ExportConfig, is_full: bool) -> BTreeSet<String> {
+    pub(super) fn needed_sockets(&mut self, config: &ExportConfig, is_full: bool) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         let Some(dir) = config
             .dir

@@ -12,19 +12,19 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 
-use super::roster::Link;
-use crate::control::{Verb, ask_sockets};
+use super::roster::DomainProcess;
+use crate::control::{SocketOp, send_socket_request};
 use crate::limits::{PROCESS_LOOK_PAUSE, RECONNECT_DEADLINE};
-use crate::shared::Shared;
+use crate::shared::ExportState;
 
-pub(super) async fn run(export: &Shared) {
+pub(super) async fn run(export: &ExportState) {
     if export.config.libvirt.is_none() {
         return;
     }
     loop {
         while let Some((socket, link)) = export.roster.next_broken_link() {
-            let asked = timeout(RECONNECT_DEADLINE, reconnect(export, &socket, link)).await;
-            match asked.unwrap_or_else(|late| Err(late.into())) {
+            let result = timeout(RECONNECT_DEADLINE, reconnect(export, &socket, link)).await;
+            match result.unwrap_or_else(|late| Err(late.into())) {
                 Ok(true) => tracing::info!(socket, "libvirt connects the disk again"),
                 Ok(false) => export.roster.forget_link(&socket, link),
                 Err(error) => {
@@ -38,7 +38,7 @@ pub(super) async fn run(export: &Shared) {
 
 /// Gives QEMU a new connection for `socket` through the helper service. Returns false if the libvirt domain no longer
 /// has the disk.
-async fn reconnect(export: &Shared, socket: &str, link: Link) -> io::Result<bool> {
+async fn reconnect(export: &ExportState, socket: &str, link: DomainProcess) -> io::Result<bool> {
     let (Some(libvirt), Some(sockets)) = (&export.config.libvirt, export.vhost_sockets.get()) else {
         return Ok(false);
     };
@@ -54,7 +54,7 @@ async fn reconnect(export: &Shared, socket: &str, link: Link) -> io::Result<bool
         return Ok(false);
     }
     let stream = Stream::Unix(mio::net::UnixStream::from_std(stream.into_std()?));
-    let answer = ask_sockets(sockets, socket.to_string(), Verb::Adopt(stream, link)).await;
-    answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+    let response = send_socket_request(sockets, socket.to_string(), SocketOp::Adopt(stream, link)).await;
+    response.map_err(io::Error::other)?.map_err(io::Error::other)?;
     Ok(true)
 }

@@ -41,24 +41,24 @@ struct State {
     guests: BTreeMap<(VolumeId, GuestName), (u32, bool)>,
     /// For each socket: the libvirt domain that last connected, a token that is alive while it is connected, and the
     /// time of the next reconnect attempt.
-    links: BTreeMap<String, (Link, Weak<()>, Option<Instant>)>,
+    links: BTreeMap<String, (DomainProcess, Weak<()>, Option<Instant>)>,
     is_unsaved: bool,
     /// Time of the metadata leader's last response, or of the export's start if there has been none.
-    heard: Instant,
+    last_response_at: Instant,
 }
 
 /// Identity of a libvirt domain's process, as reported by the kernel when the process connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Link {
+pub(crate) struct DomainProcess {
     pub(crate) name: GuestName,
     pub(crate) process: u32,
     pub(crate) user: u32,
 }
 
 /// Guard that keeps a volume listed as plugged into a guest until the guard is dropped.
-pub(crate) struct Plug(Arc<Roster>, usize);
+pub(crate) struct PlugGuard(Arc<Roster>, usize);
 
-impl Drop for Plug {
+impl Drop for PlugGuard {
     fn drop(&mut self) {
         self.0.state().plugged.remove(self.1);
         self.0.changed.notify_one();
@@ -66,7 +66,7 @@ impl Drop for Plug {
 }
 
 impl State {
-    fn read(&mut self, line: &str) -> Option<()> {
+    fn parse_line(&mut self, line: &str) -> Option<()> {
         match Vec::from_iter(line.split(' '))[..] {
             ["size", name, bytes] => self.sizes.push((name.to_string(), bytes.parse().ok()?)),
             ["guest", volume, name, process] => {
@@ -76,7 +76,7 @@ impl State {
                 );
             }
             ["link", socket, name, process, user] => {
-                let link = Link {
+                let link = DomainProcess {
                     name: name.parse().ok()?,
                     process: process.parse().ok()?,
                     user: user.parse().ok()?,
@@ -98,7 +98,7 @@ impl Roster {
             guests: BTreeMap::new(),
             links: BTreeMap::new(),
             is_unsaved: false,
-            heard: Instant::now(),
+            last_response_at: Instant::now(),
         };
         let roster = Roster {
             is_for_libvirt: libvirt.is_some(),
@@ -116,9 +116,9 @@ impl Roster {
         let text = fs::read_to_string(&*file.lock().unwrap_or_else(PoisonError::into_inner));
         let mut state = self.state();
         (state.sizes, state.guests, state.links) = Default::default();
-        state.heard = Instant::now();
+        state.last_response_at = Instant::now();
         for line in text.unwrap_or_default().lines() {
-            state.read(line);
+            state.parse_line(line);
         }
     }
 
@@ -126,10 +126,10 @@ impl Roster {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn plug(self: &Arc<Roster>, volume: &str, guest: String) -> Plug {
+    pub(crate) fn plug(self: &Arc<Roster>, volume: &str, guest: String) -> PlugGuard {
         let key = self.state().plugged.insert((volume.to_string(), guest));
         self.changed.notify_one();
-        Plug(self.clone(), key)
+        PlugGuard(self.clone(), key)
     }
 
     /// Records that `guest` has connected to `socket`. The guest counts as connected until the returned token is
@@ -141,9 +141,9 @@ impl Roster {
         if let Some(process) = guest.process
             && self.is_for_libvirt
             && has_room
-            && guest.words.starts_with("domain ")
+            && guest.description.starts_with("domain ")
         {
-            let link = Link {
+            let link = DomainProcess {
                 name: guest.name,
                 process,
                 user,
@@ -158,7 +158,7 @@ impl Roster {
 
     /// Returns the disconnected socket that is most overdue for a reconnect attempt, if any, and schedules its next
     /// attempt.
-    pub(super) fn next_broken_link(&self) -> Option<(String, Link)> {
+    pub(super) fn next_broken_link(&self) -> Option<(String, DomainProcess)> {
         let mut state = self.state();
         let now = Instant::now();
         let broken = state.links.iter_mut().filter(|(_, it)| it.1.strong_count() == 0);
@@ -169,7 +169,7 @@ impl Roster {
     }
 
     /// Stops reconnect attempts for `socket`. Does nothing if a domain has connected to it in the meantime.
-    pub(super) fn forget_link(&self, socket: &str, link: Link) {
+    pub(super) fn forget_link(&self, socket: &str, link: DomainProcess) {
         let mut state = self.state();
         if state.links.get(socket).is_some_and(|it| it.0 == link && it.2.is_some()) {
             state.links.remove(socket);
@@ -177,7 +177,7 @@ impl Roster {
         }
     }
 
-    pub(crate) fn note_guest(&self, volume: VolumeId, guest: &Guest) {
+    pub(crate) fn record_guest(&self, volume: VolumeId, guest: &Guest) {
         let mut state = self.state();
         if let Some(process) = guest
             .process
@@ -188,7 +188,7 @@ impl Roster {
         }
     }
 
-    pub(crate) fn note_size(&self, disk: &str, bytes: u64) {
+    pub(crate) fn record_size(&self, disk: &str, bytes: u64) {
         let mut state = self.state();
         state.sizes.retain(|(name, _)| name != disk);
         if state.sizes.len() >= REMEMBERED_MAX {
@@ -203,7 +203,7 @@ impl Roster {
     /// the reason for rejecting the VM.
     pub(crate) fn guess_size(&self, disk: &str) -> Result<Option<u64>, String> {
         let state = self.state();
-        let silence = state.heard.elapsed();
+        let silence = state.last_response_at.elapsed();
         if !self.is_for_libvirt || silence < SIZE_GUESSED_AFTER {
             return Ok(None);
         }
@@ -240,9 +240,9 @@ impl Roster {
     }
 
     /// Records a response from the metadata leader, and removes the dead guests that the leader no longer tracks.
-    pub(super) fn heard(&self, forgotten: &[DeadGuest]) {
+    pub(super) fn handle_response(&self, forgotten: &[DeadGuest]) {
         let mut state = self.state();
-        state.heard = Instant::now();
+        state.last_response_at = Instant::now();
         for dead in forgotten {
             if let Ok(name) = dead.guest_id.parse() {
                 state.guests.remove(&(VolumeId(dead.volume_id), name));

@@ -2,17 +2,17 @@
 
 use std::io;
 
-use cairn_client::driver::socket::{Calls, ReadOutcome, Stream};
+use cairn_client::driver::socket::{ReadOutcome, Stream, SyscallCounts};
 use cairn_wire::outbox::Outbox;
-use cairn_wire::tls::{Records, Tls, TlsError, Wire};
+use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 
 use crate::limits::{GUEST_RECORDS_BYTES, HANDSHAKE_READ_BYTES};
 
 /// A socket that reads and writes plaintext, transparently using TLS once it has been started.
 pub(super) struct Channel {
     pub(super) stream: Stream,
-    wire: Wire,
-    records: Records,
+    wire: Encryption,
+    records: RecordBuffer,
     /// Unencrypted bytes that must be sent before the first TLS record.
     preamble: Outbox,
     /// Total number of bytes read from the socket.
@@ -23,8 +23,8 @@ impl Channel {
     pub(super) fn new(stream: Stream) -> Channel {
         Channel {
             stream,
-            wire: Wire::Plain,
-            records: Records::default(),
+            wire: Encryption::Plain,
+            records: RecordBuffer::default(),
             preamble: Outbox::default(),
             received_bytes: 0,
         }
@@ -32,13 +32,13 @@ impl Channel {
 
     /// Switches the connection to TLS. `preamble` is sent first, unencrypted.
     pub(super) fn start_tls(&mut self, tls: Tls, preamble: Outbox) {
-        self.wire = Wire::Tls(Box::new(tls));
-        self.records = Records::new(HANDSHAKE_READ_BYTES);
+        self.wire = Encryption::Tls(Box::new(tls));
+        self.records = RecordBuffer::new(HANDSHAKE_READ_BYTES);
         self.preamble = preamble;
     }
 
     /// Enlarges the TLS receive buffer for bulk reads. Unauthenticated peers are not given this memory.
-    pub(super) fn widen(&mut self) {
+    pub(super) fn grow_receive_buffer(&mut self) {
         if self.tls().is_some() {
             self.records.grow(GUEST_RECORDS_BYTES);
         }
@@ -46,8 +46,8 @@ impl Channel {
 
     pub(super) fn tls(&self) -> Option<&Tls> {
         match &self.wire {
-            Wire::Plain => None,
-            Wire::Tls(tls) => Some(tls),
+            Encryption::Plain => None,
+            Encryption::Tls(tls) => Some(tls),
         }
     }
 
@@ -69,9 +69,9 @@ impl Channel {
         &mut self,
         first: &mut [u8],
         second: &mut [u8],
-        calls: &mut Calls,
+        calls: &mut SyscallCounts,
     ) -> io::Result<ReadOutcome> {
-        let Wire::Tls(tls) = &mut self.wire else {
+        let Encryption::Tls(tls) = &mut self.wire else {
             let outcome = self.stream.read_into(first, second, calls)?;
             self.received_bytes += outcome.count() as u64;
             return Ok(outcome);
@@ -79,11 +79,11 @@ impl Channel {
         let mut decrypted = tls.read(&mut self.records, [&mut *first, &mut *second]);
         let mut is_drained = false;
         if decrypted == Ok(0) {
-            let outcome = self.stream.read_into(self.records.room(), &mut [], calls)?;
+            let outcome = self.stream.read_into(self.records.spare_buffer(), &mut [], calls)?;
             if outcome.count() == 0 {
                 return Ok(outcome);
             }
-            is_drained = matches!(outcome, ReadOutcome::BytesThenNothing(_));
+            is_drained = matches!(outcome, ReadOutcome::Drained(_));
             self.received_bytes += outcome.count() as u64;
             self.records.received(outcome.count());
             decrypted = tls.read(&mut self.records, [&mut *first, &mut *second]);
@@ -91,7 +91,7 @@ impl Channel {
         match decrypted {
             // If the buffers were filled, more plaintext may be pending in the TLS layer, and the kernel would not
             // report it as readable.
-            Ok(count) if is_drained && count < first.len() + second.len() => Ok(ReadOutcome::BytesThenNothing(count)),
+            Ok(count) if is_drained && count < first.len() + second.len() => Ok(ReadOutcome::Drained(count)),
             Ok(count) => Ok(ReadOutcome::Bytes(count)),
             Err(TlsError::Closed) => Ok(ReadOutcome::End),
             Err(error) => Err(error.into()),
@@ -99,13 +99,13 @@ impl Channel {
     }
 
     /// Writes as much of `plain` as the socket accepts. Returns whether the socket is still writable.
-    pub(super) fn write_from(&mut self, plain: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
+    pub(super) fn write_from(&mut self, plain: &mut Outbox, calls: &mut SyscallCounts) -> io::Result<bool> {
         if self.tls().is_none() {
             return self.stream.write_from(plain, calls);
         }
         let mut has_room = self.stream.write_from(&mut self.preamble, calls)?;
         while has_room {
-            self.wire.seal(plain);
+            self.wire.encrypt(plain);
             if self.wire.ready(plain).is_empty() {
                 break;
             }
@@ -115,8 +115,8 @@ impl Channel {
     }
 
     /// Shuts TLS down cleanly if the socket is writable now. Without a clean shutdown, GnuTLS clients report an error.
-    pub(super) fn close(&mut self, calls: &mut Calls) {
-        if let Wire::Tls(tls) = &mut self.wire {
+    pub(super) fn close(&mut self, calls: &mut SyscallCounts) {
+        if let Encryption::Tls(tls) = &mut self.wire {
             tls.close();
             let _ = self.write_from(&mut Outbox::default(), calls);
         }

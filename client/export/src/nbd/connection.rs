@@ -13,25 +13,25 @@ use std::sync::Arc;
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::OpenError;
 use cairn_client::driver::limits::ROUNDS_MAX;
-use cairn_client::driver::socket::{Calls, ReadOutcome, Readiness, Stream};
+use cairn_client::driver::socket::{ReadOutcome, Readiness, Stream, SyscallCounts};
 use cairn_client::frontend::{
-    Cause, Context, Departure, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag,
+    CloseCause, Context, Departure, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag,
 };
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::guests::Guest;
 use cairn_proto::time::Time;
-use cairn_trust::Distrust;
+use cairn_trust::TrustError;
 use cairn_wire::outbox::Outbox;
 
 pub(crate) use self::admission::Admission;
-use self::admission::{Caller, Displaced};
+use self::admission::{EvictionNotice, PeerOrigin};
 pub(crate) use self::takeover::adopt;
 use super::channel::Channel;
 use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, Transmission};
-use crate::access::Pass;
+use crate::access::Authorization;
 use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
-use crate::shared::{Counted, Shared};
-use crate::takeover::{Member, VolumeArrived};
+use crate::shared::{ExportState, GaugeGuard};
+use crate::takeover::{Registration, VolumeArrived};
 
 /// Tag of the one-byte read with which the export reclaims the volume after a take-over.
 const CLAIM: Tag = Tag(usize::MAX);
@@ -42,14 +42,14 @@ enum Stage {
 }
 
 pub(super) struct Connection {
-    export: Arc<Shared>,
-    _counted: Counted,
+    export: Arc<ExportState>,
+    _gauge_guard: GaugeGuard,
     readiness: Readiness,
     channel: Channel,
-    caller: Caller,
-    pass: Pass,
+    caller: PeerOrigin,
+    authorization: Authorization,
     /// Key of this connection's slot in the export's connection limit. `None` until the client is authorized.
-    place: Option<usize>,
+    slot: Option<usize>,
     /// Whether this unauthenticated peer's rejection has already been counted and logged.
     was_refused: bool,
     stage: Stage,
@@ -62,13 +62,13 @@ pub(super) struct Connection {
     /// Time at which to retry the volume lookup, because the metadata servers have not responded.
     describe_at: Option<Time>,
     /// Description of the volume most recently reported to the client. This volume is opened when the handshake ends.
-    described: Option<Box<VolumeDescription>>,
+    description: Option<Box<VolumeDescription>>,
     /// Result of the handshake, kept until the volume is open.
-    chosen: Option<Negotiated>,
+    negotiated: Option<Negotiated>,
     /// Id of the disk whose dirty bitmaps the client has selected.
     bitmaps_of: Option<DiskId>,
     /// Whether the client's `NBD_CMD_DISC` has been received.
-    said_goodbye: bool,
+    received_disc: bool,
     /// Number of further reads that may be probes, which do not take the volume from its holder. Any other operation
     /// except a flush resets it to 0.
     probes: u32,
@@ -77,7 +77,7 @@ pub(super) struct Connection {
     deadline: Time,
     closing: Option<CloseReason>,
     guest: Guest,
-    member: Member,
+    registration: Registration,
     /// Connection state received from the old process in a take-over, kept until the volume is open.
     adopted: Option<Box<crate::takeover::Connection>>,
     is_claiming: bool,
@@ -85,16 +85,16 @@ pub(super) struct Connection {
 
 /// Reason why an NBD connection ends.
 #[derive(Debug, thiserror::Error)]
-enum Over {
+enum EndReason {
     #[error("{0}")]
     Closed(CloseReason),
     #[error("the connection was lost: {0}")]
-    Lost(#[from] io::Error),
+    Io(#[from] io::Error),
     #[error("the client said nothing for {} s", HANDSHAKE_IDLE.as_secs())]
-    Overdue,
+    TimedOut,
     /// A newer connection has claimed the volume (rule D4).
     #[error("a newer connection has got the volume: the client must connect again")]
-    Outdated,
+    Superseded,
     #[error("this server is shutting down")]
     Shutdown,
     #[error("{0}")]
@@ -103,42 +103,42 @@ enum Over {
     #[error("{0}")]
     Unauthenticated(&'static str),
     #[error("{0}")]
-    Distrusted(Box<Distrust>),
+    Untrusted(Box<TrustError>),
 }
 
 impl Frontend for Connection {
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         cx.watch(0, &self.channel.stream, Interest::READABLE | Interest::WRITABLE)?;
-        self.welcome(cx);
+        self.begin_admission(cx);
         self.open_adopted(cx)
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
-        if self.member.follow(cx, &event) {
-            if self.member.must_leave() {
-                self.member.leave(cx);
+        if self.registration.poll_commands(cx, &event) {
+            if self.registration.must_close() {
+                self.registration.close(cx);
                 self.channel.close(cx.calls());
                 self.leave_pending(cx);
                 return Flow::Close;
             }
             if let Stage::Transmission(transmission) = &mut self.stage {
-                transmission.set_paused(self.member.is_paused());
+                transmission.set_paused(self.registration.is_paused());
                 // Wake this connection, because a tick does not process requests.
                 cx.address().send(());
             }
         }
         // While parked, ignore the client: all its input, even a disconnect, belongs to whichever process continues to
         // serve it.
-        let is_parked = self.member.is_paused() && !self.member.is_awaited();
+        let is_parked = self.registration.is_paused() && !self.registration.is_awaited();
         if is_parked && !cx.is_draining() && !matches!(event, Event::Close(_)) {
             return Flow::Wait;
         }
-        if let Err(over) = self.act(cx, event) {
+        if let Err(over) = self.dispatch_event(cx, event) {
             self.end(cx, &over);
             return Flow::Close;
         }
-        if self.member.is_awaited() {
-            self.come_to_rest(cx);
+        if self.registration.is_awaited() {
+            self.notify_quiescent(cx);
         }
         if let Stage::Transmission(transmission) = &self.stage {
             cx.hold(transmission.held_bytes());
@@ -158,7 +158,7 @@ impl Frontend for Connection {
     }
 
     fn may_open(&self, volume: &VolumeDescription) -> bool {
-        self.pass.opens(&self.name, Some(volume.id))
+        self.authorization.may_open(&self.name, Some(volume.id))
     }
 
     fn note(&mut self, _file: usize, event: &FileEvent) {
@@ -167,64 +167,64 @@ impl Frontend for Connection {
 }
 
 impl Connection {
-    pub(super) fn new(export: Arc<Shared>, stream: Stream, now: Time) -> io::Result<Connection> {
-        let caller = Caller::of(&stream)?;
+    pub(super) fn new(export: Arc<ExportState>, stream: Stream, now: Time) -> io::Result<Connection> {
+        let caller = PeerOrigin::of(&stream)?;
         Ok(Connection {
-            _counted: Counted::new(&export.nbd_connections),
+            _gauge_guard: GaugeGuard::new(&export.nbd_connections),
             readiness: Readiness::default(),
             channel: Channel::new(stream),
             caller,
-            pass: Pass::Nothing,
-            place: None,
+            authorization: Authorization::NoVolumes,
+            slot: None,
             was_refused: false,
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&export.config.access)))),
             outbox: Outbox::default(),
             name: String::new(),
             id: None,
             describe_at: None,
-            described: None,
-            chosen: None,
+            description: None,
+            negotiated: None,
             bitmaps_of: None,
-            said_goodbye: false,
+            received_disc: false,
             probes: PROBES_MAX,
             deadline: now + HANDSHAKE_IDLE,
             closing: None,
             guest: Guest::default(),
-            member: export.members.add(),
+            registration: export.connections.add(),
             adopted: None,
             is_claiming: false,
             export,
         })
     }
 
-    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), Over> {
+    fn dispatch_event(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), EndReason> {
         match event {
             Event::Turn => return self.drive(cx, true),
             Event::Tick => return self.tick(cx),
-            Event::Listed(answer) => self.listed(answer),
-            Event::Bases(_, answer) => self.bitmaps_listed(answer),
-            Event::Described(answer) => self.described(cx, self.member.screen(cx, answer)),
-            Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(Over::Full)?),
-            Event::Message(message) if message.is::<Displaced>() => {
-                return Err(Over::Unauthenticated("a newer connection took its place"));
+            Event::Listed(result) => self.handle_export_list(result),
+            Event::Bases(_, result) => self.handle_bitmap_list(result),
+            Event::Described(result) => self.handle_lookup(cx, self.registration.filter_lookup(cx, result)),
+            Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(EndReason::Full)?),
+            Event::Message(message) if message.is::<EvictionNotice>() => {
+                return Err(EndReason::Unauthenticated("a newer connection took its place"));
             }
             Event::Message(message) if message.is::<VolumeArrived>() && self.describe_at.is_some() => {
                 self.describe_at = None;
                 cx.describe(&self.name, Lookup::NameOrOpen);
             }
-            Event::Close(Cause::Shutdown) => return Err(Over::Shutdown),
-            Event::Close(Cause::Outdated) => return Err(Over::Outdated),
-            Event::Close(Cause::Io(error)) => return Err(error.into()),
+            Event::Close(CloseCause::Shutdown) => return Err(EndReason::Shutdown),
+            Event::Close(CloseCause::Outdated) => return Err(EndReason::Superseded),
+            Event::Close(CloseCause::Io(error)) => return Err(error.into()),
             Event::Resume | Event::HandedOver | Event::Device(_) | Event::Request(..) | Event::Message(_) => {}
         }
         self.drive(cx, false)
     }
 
-    fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+    fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
         self.check_deadline(cx.now())?;
         // The client's certificate may have been revoked or may have expired.
-        if let Some(Err(why)) = self.pass.peer().map(|peer| cx.identity().recheck(peer)) {
-            return Err(Over::Distrusted(Box::new(why)));
+        if let Some(Err(why)) = self.authorization.peer().map(|peer| cx.identity().recheck(peer)) {
+            return Err(EndReason::Untrusted(Box::new(why)));
         }
         if self.describe_at.take_if(|at| *at <= cx.now()).is_some() {
             cx.describe(&self.name, Lookup::NameOrOpen);
@@ -232,17 +232,17 @@ impl Connection {
         Ok(())
     }
 
-    fn check_deadline(&self, now: Time) -> Result<(), Over> {
+    fn check_deadline(&self, now: Time) -> Result<(), EndReason> {
         match self.stage {
             Stage::Handshake(_) if now >= self.deadline => Err(match self.is_unauthenticated() {
-                true => Over::Unauthenticated("its time is over"),
-                false => Over::Overdue,
+                true => EndReason::Unauthenticated("its time is over"),
+                false => EndReason::TimedOut,
             }),
             _ => Ok(()),
         }
     }
 
-    fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Result<(), Over> {
+    fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Result<(), EndReason> {
         self.check_deadline(cx.now())?;
         for round in 0..=ROUNDS_MAX {
             loop {
@@ -251,11 +251,11 @@ impl Connection {
                     // The client is gone, and another guest may have taken over and written since. Start none of its
                     // remaining requests.
                     Stage::Transmission(_) if self.readiness.gone => {
-                        return Err(Over::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
+                        return Err(EndReason::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
                     }
                     Stage::Transmission(_) => self.take_requests(cx),
                 }
-                if self.chosen.is_some() {
+                if self.negotiated.is_some() {
                     return Ok(());
                 }
                 // Sending replies frees capacity for more requests.
@@ -263,8 +263,8 @@ impl Connection {
                     break;
                 }
             }
-            self.take_now_or_never();
-            self.check_over(cx.is_draining())?;
+            self.admit_or_discard_input();
+            self.check_ended(cx.is_draining())?;
             if !may_read || round == ROUNDS_MAX || !self.read(cx)? {
                 break;
             }
@@ -290,12 +290,12 @@ impl Connection {
             match transmission.next_input() {
                 None => return,
                 Some(Input::End(reason)) => {
-                    self.said_goodbye = reason == CloseReason::Finished;
+                    self.received_disc = reason == CloseReason::Finished;
                     self.closing = Some(reason);
                 }
                 Some(Input::Request { token, op }) => {
                     cx.hold(transmission.held_bytes());
-                    let is_probe = read_only || self.only_probes(&op);
+                    let is_probe = read_only || self.count_as_probe(&op);
                     cx.submit(Tag(token.0), op, is_probe);
                 }
             }
@@ -304,7 +304,7 @@ impl Connection {
 
     /// Returns whether `op` counts as a probe, which does not take the volume from its current holder, and updates the
     /// remaining probe count. Probes are the first small reads with which a program detects the disk format.
-    fn only_probes(&mut self, op: &VolumeOp) -> bool {
+    fn count_as_probe(&mut self, op: &VolumeOp) -> bool {
         let left = match op {
             VolumeOp::Flush => return true,
             VolumeOp::Read { offset: 0, length } if *length <= PROBE_BYTES_MAX => self.probes.checked_sub(1),
@@ -315,7 +315,7 @@ impl Connection {
     }
 
     /// Writes as much queued output as the socket accepts. Returns true if something was written and nothing remains.
-    fn flush(&mut self, calls: &mut Calls) -> io::Result<bool> {
+    fn flush(&mut self, calls: &mut SyscallCounts) -> io::Result<bool> {
         if !self.readiness.writable {
             return Ok(false);
         }
@@ -333,10 +333,10 @@ impl Connection {
     /// Once a TCP client has closed its side, discards any input that cannot be admitted right now, because the client
     /// may be gone. Over TCP a dead client looks like a half-closed one until it is written to; a Unix socket
     /// distinguishes the two.
-    fn take_now_or_never(&mut self) {
+    fn admit_or_discard_input(&mut self) {
         if let Stage::Transmission(transmission) = &mut self.stage
             && self.readiness.closed
-            && !self.member.is_paused()
+            && !self.registration.is_paused()
             && matches!(self.channel.stream, Stream::Tcp(_))
             && transmission.read_target().is_none()
         {
@@ -347,7 +347,7 @@ impl Connection {
     /// Returns whether the socket is readable and the protocol can accept more input.
     fn may_read(&mut self) -> bool {
         self.readiness.readable
-            && self.chosen.is_none()
+            && self.negotiated.is_none()
             && match &mut self.stage {
                 Stage::Handshake(handshake) => handshake.wants_input() && self.closing.is_none(),
                 Stage::Transmission(transmission) => transmission.read_target().is_some(),
@@ -355,7 +355,7 @@ impl Connection {
     }
 
     /// Performs one read from the socket. Returns false if reading is not possible or not allowed right now.
-    fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
+    fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, EndReason> {
         if !self.readiness.readable {
             return Ok(false);
         }
@@ -371,9 +371,9 @@ impl Connection {
                 };
                 let outcome = self.channel.read_into(payload, ahead, cx.calls())?;
                 match outcome {
-                    ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => transmission.received(count),
+                    ReadOutcome::Bytes(count) | ReadOutcome::Drained(count) => transmission.received(count),
                     ReadOutcome::End => transmission.close_input(),
-                    ReadOutcome::Nothing => {}
+                    ReadOutcome::WouldBlock => {}
                 }
                 outcome
             }
@@ -385,42 +385,44 @@ impl Connection {
         Ok(true)
     }
 
-    fn check_over(&mut self, shutdown: bool) -> Result<(), Over> {
+    fn check_ended(&mut self, shutdown: bool) -> Result<(), EndReason> {
         let has_sent = self.channel.has_sent(&self.outbox);
         match &mut self.stage {
             Stage::Transmission(transmission) => {
                 if has_sent && transmission.is_finished() {
-                    return Err(Over::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
+                    return Err(EndReason::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
                 }
                 if shutdown && has_sent && transmission.is_idle() {
-                    Err(Over::Shutdown)
+                    Err(EndReason::Shutdown)
                 } else {
                     Ok(())
                 }
             }
             Stage::Handshake(_) => match &self.closing {
                 // Do not wait to send the final reply if the peer has already closed the socket.
-                Some(reason) if has_sent || self.readiness.closed => Err(Over::Closed(reason.clone())),
-                _ if shutdown => Err(Over::Shutdown),
+                Some(reason) if has_sent || self.readiness.closed => Err(EndReason::Closed(reason.clone())),
+                _ if shutdown => Err(EndReason::Shutdown),
                 _ => Ok(()),
             },
         }
     }
 
-    fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
-        let export = self.described.as_ref().map_or("", |description| &description.name);
-        let from = self.who();
+    fn end(&mut self, cx: &mut Context<'_>, over: &EndReason) {
+        let export = self.description.as_ref().map_or("", |description| &description.name);
+        let from = self.describe_client();
         match over {
             _ if self.was_refused => {}
-            _ if self.is_unauthenticated() => self.note_refusal(cx, &format_args!("it showed no certificate: {over}")),
-            Over::Closed(CloseReason::Finished) | Over::Shutdown => {
+            _ if self.is_unauthenticated() => {
+                self.record_refusal(cx, &format_args!("it showed no certificate: {over}"))
+            }
+            EndReason::Closed(CloseReason::Finished) | EndReason::Shutdown => {
                 tracing::debug!(export, %from, "an NBD connection ended: {over}");
             }
             _ if cx.may_log() => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
             _ => {}
         }
-        if self.has_said_goodbye(cx.calls()) {
-            cx.end_session(Departure::Goodbye);
+        if self.has_sent_disc(cx.calls()) {
+            cx.end_session(Departure::Clean);
         }
         self.channel.close(cx.calls());
         self.leave_pending(cx);
@@ -428,16 +430,16 @@ impl Connection {
 
     /// Returns whether the client has sent `NBD_CMD_DISC`. Most clients close the socket right after it, so it may
     /// still be unread. Requests ahead of it are discarded, so call this only when the connection ends.
-    fn has_said_goodbye(&mut self, calls: &mut Calls) -> bool {
+    fn has_sent_disc(&mut self, calls: &mut SyscallCounts) -> bool {
         let Stage::Transmission(transmission) = &mut self.stage else {
             return false;
         };
-        if self.member.is_awaited() {
+        if self.registration.is_awaited() {
             transmission.set_paused(false);
         }
         for _ in 0..ROUNDS_MAX {
             while let Some(input) = transmission.next_input() {
-                self.said_goodbye |= matches!(input, Input::End(CloseReason::Finished));
+                self.received_disc |= matches!(input, Input::End(CloseReason::Finished));
             }
             let Some((payload, ahead)) = transmission.read_target() else {
                 break;
@@ -447,6 +449,6 @@ impl Connection {
                 _ => break,
             }
         }
-        self.said_goodbye
+        self.received_disc
     }
 }

@@ -1,14 +1,14 @@
 //! Server for the Network Block Device (NBD) protocol.
 //!
-//! Reading order: [`protocol`] (state machines without I/O), `port` (accepts connections), `connection` (socket I/O),
+//! Reading order: [`protocol`] (state machines without I/O), `acceptor` (accepts connections), `connection` (socket I/O),
 //! `channel` (TLS).
 
 pub mod protocol;
 
+mod acceptor;
 mod channel;
 mod connection;
-mod places;
-mod port;
+mod slots;
 
+pub(crate) use acceptor::Acceptor;
 pub(crate) use connection::{Admission, adopt};
-pub(crate) use port::Port;

@@ -15,10 +15,10 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::Message;
-use crate::limits::{TAKEOVER_ANSWER_DEADLINE, TAKEOVER_EXIT_PAUSE, TAKEOVER_MESSAGE_BYTES_MAX};
+use crate::limits::{TAKEOVER_EXIT_PAUSE, TAKEOVER_MESSAGE_BYTES_MAX, TAKEOVER_RESPONSE_DEADLINE};
 
 /// The other process's response to a take-over request: success, or the reason for refusing.
-pub(super) type Answer = Result<(), String>;
+pub(super) type Response = Result<(), String>;
 
 pub(crate) struct Channel(pub(super) UnixStream);
 
@@ -96,12 +96,12 @@ impl Channel {
     }
 
     /// Sends `message` and waits for the response. After an I/O error or timeout the channel must not be used again.
-    pub(super) async fn request(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<Answer> {
+    pub(super) async fn request(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<Response> {
         let exchange = async {
             self.send(&message, file).await?;
             self.receive().await
         };
-        match timeout(TAKEOVER_ANSWER_DEADLINE, exchange).await??.0 {
+        match timeout(TAKEOVER_RESPONSE_DEADLINE, exchange).await??.0 {
             Message::Ok => Ok(Ok(())),
             Message::Refused(why) => Ok(Err(why)),
             _ => Err(out_of_order()),
@@ -109,12 +109,12 @@ impl Channel {
     }
 
     /// Like `request`, but turns a refusal into an error, which aborts the take-over.
-    pub(super) async fn demand(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    pub(super) async fn request_or_abort(&self, message: Message, file: Option<BorrowedFd<'_>>) -> io::Result<()> {
         self.request(message, file).await?.map_err(io::Error::other)
     }
 
-    pub(super) async fn answer(&self, answer: Answer) -> io::Result<()> {
-        self.send(&answer.map_or_else(Message::Refused, |()| Message::Ok), None)
+    pub(super) async fn respond(&self, response: Response) -> io::Result<()> {
+        self.send(&response.map_or_else(Message::Refused, |()| Message::Ok), None)
             .await
     }
 
@@ -125,7 +125,7 @@ impl Channel {
 
     /// Kills the peer process unless it exits promptly, and waits until it is gone. While its socket is open, its
     /// process id cannot have been reused.
-    pub(super) async fn end_peer(&self) {
+    pub(super) async fn kill_peer(&self) {
         if timeout(TAKEOVER_EXIT_PAUSE, self.closed()).await.is_err()
             && let Some(process) = cairn_wire::local::peer_process(&self.0).and_then(|it| Pid::from_raw(it as i32))
         {

@@ -5,7 +5,7 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use cairn_client::fencing::api::Carried;
+use cairn_client::fencing::api::TakeoverState;
 use cairn_client::frontend::{DiskId, Lookup};
 use cairn_proto::ids::{GuestTurn, Layer, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -71,7 +71,7 @@ pub struct Connection {
     pub(crate) client: Client,
     /// Bytes of upcoming requests that the old process has already read from the socket.
     pub(crate) unread: Vec<u8>,
-    /// Whether fencing rejects all operations of this connection. This field, `has_disk` and `turn` mirror [`Carried`].
+    /// Whether fencing rejects all operations of this connection. This field, `has_disk` and `turn` mirror [`TakeoverState`].
     pub(crate) is_refused: bool,
     pub(crate) has_disk: bool,
     pub(crate) turn: Option<u64>,
@@ -178,8 +178,8 @@ impl Disk {
 }
 
 impl Connection {
-    pub(crate) fn carried(&self) -> Carried {
-        Carried {
+    pub(crate) fn carried(&self) -> TakeoverState {
+        TakeoverState {
             is_refused: self.is_refused,
             has_disk: self.has_disk,
             turn: self.turn.map(GuestTurn),

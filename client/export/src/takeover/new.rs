@@ -14,30 +14,34 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::channel::{Answer, Channel, out_of_order};
+use super::channel::{Channel, Response, out_of_order};
 use super::message::VERSIONS;
-use super::{Client, Disk, Message, Parcel};
+use super::{Client, Disk, Message, PassedConnection};
 use crate::block::Devices;
-use crate::limits::{TAKEOVER_ANSWER_DEADLINE, TAKEOVER_FILES_MAX};
-use crate::listen::Passed;
+use crate::limits::{TAKEOVER_FILES_MAX, TAKEOVER_RESPONSE_DEADLINE};
+use crate::listen::PassedListener;
 use crate::nbd;
-use crate::shared::Shared;
+use crate::shared::ExportState;
 
-type Described = Result<Box<VolumeDescription>, OpenError>;
+type DescribeResult = Result<Box<VolumeDescription>, OpenError>;
 
 /// The new process's connection to the old one, and the sockets and state received from it so far.
 pub(crate) struct Predecessor {
-    export: Arc<Shared>,
+    export: Arc<ExportState>,
     channel: Arc<Channel>,
-    pub(crate) listeners: Vec<Passed>,
+    pub(crate) listeners: Vec<PassedListener>,
     prepared: BTreeMap<DiskId, Box<VolumeDescription>>,
-    parcels: Vec<Parcel>,
+    connections: Vec<PassedConnection>,
 }
 
 impl Predecessor {
     /// Connects to the old process at `socket` and receives its listeners. Returns `None` if no export is running
     /// there.
-    pub(crate) async fn meet(export: &Arc<Shared>, socket: &Path, cluster: String) -> io::Result<Option<Predecessor>> {
+    pub(crate) async fn connect(
+        export: &Arc<ExportState>,
+        socket: &Path,
+        cluster: String,
+    ) -> io::Result<Option<Predecessor>> {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         let channel = match UnixStream::connect(socket).await {
             Ok(stream) => export.keep_open(Channel(stream)),
@@ -61,12 +65,12 @@ impl Predecessor {
             channel,
             listeners: Vec::new(),
             prepared: BTreeMap::new(),
-            parcels: Vec::new(),
+            connections: Vec::new(),
         };
         if !matches!(old.next_step().await?, Message::Welcome(version) if VERSIONS.contains(&version)) {
             return Err(out_of_order());
         }
-        old.channel.answer(Ok(())).await?;
+        old.channel.respond(Ok(())).await?;
         match old.next_step().await? {
             Message::Start => Ok(Some(old)),
             _ => Err(out_of_order()),
@@ -76,15 +80,15 @@ impl Predecessor {
     /// Continues the take-over once the I/O threads are running, until this process accepts new connections. If this
     /// fails, the old process has lost nothing.
     pub(crate) async fn begin(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
-        self.channel.answer(Ok(())).await?;
+        self.channel.respond(Ok(())).await?;
         let Message::Accept(kept) = self.next_step().await? else {
             return Err(out_of_order());
         };
-        self.export.members.withhold(|it| it.extend(&kept));
+        self.export.connections.withhold(|it| it.extend(&kept));
         self.export.roster.load();
         if let Some(devices) = devices {
-            devices.find_records()?;
-            devices.take_up(|volume| !kept.contains(&volume), &BTreeMap::new(), Vec::new());
+            devices.reload_records()?;
+            devices.adopt(|volume| !kept.contains(&volume), &BTreeMap::new(), Vec::new());
         }
         self.export.begin_accepting(std::mem::take(&mut self.listeners));
         Ok(())
@@ -93,19 +97,23 @@ impl Predecessor {
     /// Handles `Listener` and `Prepare` messages, and returns the first message of another kind.
     async fn next_step(&mut self) -> io::Result<Message> {
         loop {
-            let silent = |_| io::Error::other("the running export does not answer");
-            let answer = match timeout(TAKEOVER_ANSWER_DEADLINE, self.channel.receive())
+            let unresponsive = |_| io::Error::other("the running export does not answer");
+            let response = match timeout(TAKEOVER_RESPONSE_DEADLINE, self.channel.receive())
                 .await
-                .map_err(silent)??
+                .map_err(unresponsive)??
             {
-                (Message::Listener { place, inode }, file) => self
-                    .room_for(file)
-                    .map(|socket| self.listeners.push(Passed { place, inode, socket })),
+                (Message::Listener { place, inode }, file) => self.check_passed_socket(file).map(|socket| {
+                    self.listeners.push(PassedListener {
+                        address: place,
+                        inode,
+                        socket,
+                    })
+                }),
                 (Message::Prepare(disks), _) => self.prepare(disks).await,
                 (Message::Refused(why), _) => return Err(io::Error::other(why)),
                 (other, _) => return Ok(other),
             };
-            self.channel.answer(answer).await?;
+            self.channel.respond(response).await?;
         }
     }
 
@@ -115,29 +123,29 @@ impl Predecessor {
         let result = self.take_volumes(devices).await;
         if result.is_err() {
             self.channel.closed().await;
-            self.parcels.clear();
+            self.connections.clear();
             self.serve(devices, |_| true);
         }
         self.export.shares_sockets.store(false, Ordering::SeqCst);
         succeed();
-        let _ = self.channel.answer(Ok(())).await;
+        let _ = self.channel.respond(Ok(())).await;
         // Until the old process has exited, it could still accept the next take-over request and refuse it.
-        let _ = timeout(TAKEOVER_ANSWER_DEADLINE, self.channel.closed()).await;
+        let _ = timeout(TAKEOVER_RESPONSE_DEADLINE, self.channel.closed()).await;
         result
     }
 
     async fn take_volumes(&mut self, devices: Option<&Arc<Devices>>) -> io::Result<()> {
-        let mut answer = Ok(());
+        let mut response = Ok(());
         loop {
-            self.channel.answer(answer).await?;
-            answer = match self.channel.receive().await? {
+            self.channel.respond(response).await?;
+            response = match self.channel.receive().await? {
                 (Message::Prepare(disks), _) => self.prepare(disks).await,
                 (Message::Connection(state), _) if matches!(state.client, Client::Block(_)) && devices.is_none() => {
                     Err("the new process makes no block devices".to_string())
                 }
                 (Message::Connection(state), file) => self
-                    .room_for(file)
-                    .map(|socket| self.parcels.push(Parcel { state, socket })),
+                    .check_passed_socket(file)
+                    .map(|socket| self.connections.push(PassedConnection { state, socket })),
                 (Message::Serve(volume), _) => {
                     self.serve(devices, |it| it == volume);
                     Ok(())
@@ -150,15 +158,15 @@ impl Predecessor {
 
     /// Checks that the socket attached to a message arrived and fits the limit. The kernel silently drops a passed
     /// descriptor if the receiver has too many open files.
-    fn room_for(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
-        let file = file.filter(|_| self.listeners.len() + self.parcels.len() < TAKEOVER_FILES_MAX);
+    fn check_passed_socket(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
+        let file = file.filter(|_| self.listeners.len() + self.connections.len() < TAKEOVER_FILES_MAX);
         file.ok_or_else(|| "the new process has too many open files".to_string())
     }
 
     /// Looks up `disks` and fetches their keys, so that everything slow or fallible happens before connections are
     /// paused. This also confirms that the metadata servers are reachable.
-    async fn prepare(&mut self, disks: Vec<Disk>) -> Answer {
-        self.parcels.clear();
+    async fn prepare(&mut self, disks: Vec<Disk>) -> Response {
+        self.connections.clear();
         self.prepared.clear();
         for disk in disks {
             let refusal = |why: String| format!("the new process can't serve `{}`: {why}", disk.name);
@@ -166,9 +174,9 @@ impl Predecessor {
             if self.export.config.read_only && !disk.read_only {
                 return Err(refusal("it is read-only".to_string()));
             }
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             self.send(Job::Describe(Describer(disk.clone(), Some(reply))));
-            match answer.await.unwrap_or(Err(OpenError::Shutdown)) {
+            match response.await.unwrap_or(Err(OpenError::Shutdown)) {
                 Ok(volume) => drop(self.prepared.insert(disk.id(), volume)),
                 // The disk no longer exists, so its guests already get errors.
                 Err(OpenError::NotFound(_)) => {}
@@ -179,7 +187,7 @@ impl Predecessor {
     }
 
     fn serve(&mut self, devices: Option<&Arc<Devices>>, is_given: impl Fn(u64) -> bool) {
-        let mut parcels = std::mem::take(&mut self.parcels);
+        let mut parcels = std::mem::take(&mut self.connections);
         let prepared = std::mem::take(&mut self.prepared);
         for parcel in parcels.extract_if(.., |it| matches!(it.state.client, Client::Nbd(_))) {
             if let Some(volume) = prepared.get(&parcel.state.disk.id()) {
@@ -187,16 +195,16 @@ impl Predecessor {
             }
         }
         if let Some(devices) = devices {
-            devices.take_up(&is_given, &prepared, parcels);
+            devices.adopt(&is_given, &prepared, parcels);
         }
         self.export
-            .members
+            .connections
             .withhold(|it| it.retain(|volume| !is_given(*volume)));
     }
 
     fn send(&self, job: Job) {
         self.export
-            .takeover_port
+            .takeover_spawner
             .get()
             .expect("it starts with the export")
             .send(job);
@@ -205,15 +213,15 @@ impl Predecessor {
 
 enum Job {
     Describe(Describer),
-    Adopt(Parcel, Box<VolumeDescription>),
+    Adopt(PassedConnection, Box<VolumeDescription>),
 }
 
 /// A frontend that starts a take-over's volume lookups and adopted connections on its I/O thread.
-pub(crate) struct Port(pub(crate) Arc<Shared>);
+pub(crate) struct Spawner(pub(crate) Arc<ExportState>);
 
-impl Frontend for Port {
+impl Frontend for Spawner {
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        self.0.takeover_port.get_or_init(|| cx.address());
+        self.0.takeover_spawner.get_or_init(|| cx.address());
         Ok(())
     }
 
@@ -234,7 +242,7 @@ impl Frontend for Port {
 }
 
 /// A short-lived frontend that looks up one disk and fetches its encryption key.
-struct Describer(Disk, Option<oneshot::Sender<Described>>);
+struct Describer(Disk, Option<oneshot::Sender<DescribeResult>>);
 
 impl Frontend for Describer {
     fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -243,10 +251,10 @@ impl Frontend for Describer {
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
-        if let Event::Described(answer) = event
+        if let Event::Described(response) = event
             && let Some(reply) = self.1.take()
         {
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
         if self.1.is_none() || cx.is_draining() {
             Flow::Close

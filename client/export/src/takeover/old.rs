@@ -11,43 +11,43 @@ use std::sync::atomic::Ordering;
 use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::channel::{Answer, Channel, out_of_order};
+use super::channel::{Channel, Response, out_of_order};
 use super::message::VERSIONS;
-use super::{Disk, Message, Parcel};
+use super::{Disk, Message, PassedConnection};
 use crate::block::Devices;
 use crate::limits::{
     CONTROL_DEADLINE, TAKEOVER_AGAIN, TAKEOVER_LOOK_PAUSE, TAKEOVER_PAUSE_MAX, TAKEOVER_STEP_DEADLINE,
 };
-use crate::listen::Passed;
-use crate::shared::Shared;
+use crate::listen::PassedListener;
+use crate::shared::ExportState;
 use crate::vhost;
 
 /// Listens for a new export process and hands the export over to it.
-pub(crate) struct Giver {
-    pub(crate) export: Arc<Shared>,
+pub(crate) struct TakeoverSender {
+    pub(crate) export: Arc<ExportState>,
     pub(crate) devices: Option<Arc<Devices>>,
     pub(crate) cluster: String,
     pub(crate) listener: UnixListener,
     /// All listening sockets to pass on, except the vhost-user ones.
-    pub(crate) listeners: Vec<Passed>,
+    pub(crate) listeners: Vec<PassedListener>,
 }
 
-impl Giver {
+impl TakeoverSender {
     /// Serves take-over attempts, and returns once a new process has taken over everything.
     pub(crate) async fn run(&self) {
         loop {
             let channel = self.export.keep_open(self.accept().await);
             let result = tokio::select! {
-                result = self.give(&channel) => result,
+                result = self.hand_over(&channel) => result,
                 never = self.refuse_others() => match never {},
             };
             let Err(error) = result else { return };
             if self.export.shares_sockets.load(Ordering::SeqCst) {
-                channel.end_peer().await;
+                channel.kill_peer().await;
             } else {
-                let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.answer(Err(error.to_string()))).await;
+                let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.respond(Err(error.to_string()))).await;
             }
-            self.serve_on().await;
+            self.resume_serving().await;
             tracing::warn!("a take-over has failed, and this process serves on: {error}");
         }
     }
@@ -66,28 +66,30 @@ impl Giver {
             let channel = self.accept().await;
             let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.receive()).await;
             let why = "another take-over has not ended: the export's log says what it waits for";
-            let _ = channel.answer(Err(why.to_string())).await;
+            let _ = channel.respond(Err(why.to_string())).await;
         }
     }
 
-    async fn give(&self, channel: &Channel) -> io::Result<()> {
-        let members = &self.export.members;
-        self.greet(channel).await?;
+    async fn hand_over(&self, channel: &Channel) -> io::Result<()> {
+        let members = &self.export.connections;
+        self.handshake(channel).await?;
         send_listeners(channel, &self.listeners).await?;
-        channel.demand(Message::Start, None).await?;
+        channel.request_or_abort(Message::Start, None).await?;
         for disks in members.disks().into_values() {
-            channel.demand(Message::Prepare(Vec::from_iter(disks)), None).await?;
+            channel
+                .request_or_abort(Message::Prepare(Vec::from_iter(disks)), None)
+                .await?;
         }
         self.stop_accepting(channel).await?;
         let mut kept = members.disks();
         self.export.shares_sockets.store(true, Ordering::SeqCst);
         channel
-            .demand(Message::Accept(kept.keys().copied().collect()), None)
+            .request_or_abort(Message::Accept(kept.keys().copied().collect()), None)
             .await?;
-        let _ = timeout(TAKEOVER_STEP_DEADLINE, members.of(None).leave()).await;
+        let _ = timeout(TAKEOVER_STEP_DEADLINE, members.of(None).close()).await;
         loop {
             for (volume, disks) in std::mem::take(&mut kept) {
-                if let Err(why) = self.give_volume(channel, volume, &disks).await? {
+                if let Err(why) = self.hand_over_volume(channel, volume, &disks).await? {
                     let name = disks.first().map(|it| it.name.as_str());
                     let pause = TAKEOVER_AGAIN.as_secs();
                     tracing::warn!(
@@ -98,14 +100,14 @@ impl Giver {
                 }
             }
             if kept.is_empty() {
-                return channel.demand(Message::Done, None).await;
+                return channel.request_or_abort(Message::Done, None).await;
             }
             // If the new process exits during this wait, the next request fails.
             let _ = timeout(TAKEOVER_AGAIN, channel.closed()).await;
         }
     }
 
-    async fn greet(&self, channel: &Channel) -> io::Result<()> {
+    async fn handshake(&self, channel: &Channel) -> io::Result<()> {
         channel.check_user()?;
         let Message::Hello { versions, cluster } = timeout(CONTROL_DEADLINE, channel.receive()).await??.0 else {
             return Err(out_of_order());
@@ -123,7 +125,7 @@ impl Giver {
             );
             return Err(io::Error::other(why));
         }
-        channel.demand(Message::Welcome(version), None).await
+        channel.request_or_abort(Message::Welcome(version), None).await
     }
 
     /// Stops accepting connections and control requests, and passes the vhost-user listeners. From here on, new clients
@@ -134,7 +136,7 @@ impl Giver {
         let calls_end = async {
             drop(export.control_calls.write().await);
             if let Some(devices) = &self.devices {
-                devices.end().await;
+                devices.begin_shutdown().await;
             }
         };
         let busy = |_| io::Error::other("an attach, a detach or a resize has not ended: try again");
@@ -143,20 +145,20 @@ impl Giver {
         let handshakes_end = async {
             // The first sleep covers a connection that is being accepted right now.
             sleep(TAKEOVER_LOOK_PAUSE).await;
-            while !export.members.of(None).is_empty() {
+            while !export.connections.of(None).is_empty() {
                 sleep(TAKEOVER_LOOK_PAUSE).await;
             }
         };
         let _ = timeout(TAKEOVER_STEP_DEADLINE, handshakes_end).await;
-        export.members.seal(true);
+        export.connections.seal(true);
         let roster = export.roster.clone();
         Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
     }
 
     /// Pauses one volume's connections and hands them to the new process (T2 and T3). After a refusal or an error they
     /// resume in this process, unless the volume was already released.
-    async fn give_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Answer> {
-        let group = self.export.members.of(Some(volume));
+    async fn hand_over_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Response> {
+        let group = self.export.connections.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();
         if let Err(why) = channel.request(Message::Prepare(disks), None).await? {
             return Ok(Err(why));
@@ -166,7 +168,7 @@ impl Giver {
         let parcels = timeout_at(deadline, group.pause())
             .await
             .unwrap_or_else(|_| Err(late()));
-        let mut sending = pin!(send_parcels(channel, parcels));
+        let mut sending = pin!(send_connections(channel, parcels));
         let sent = timeout_at(deadline, &mut sending).await;
         if !matches!(sent, Ok(Ok(Ok(())))) {
             group.resume();
@@ -176,42 +178,47 @@ impl Giver {
             };
         }
         // The release only saves the new process from waiting. If it is late, the new attachment fences the old one.
-        let _ = timeout(TAKEOVER_STEP_DEADLINE, group.leave()).await;
-        channel.demand(Message::Serve(volume), None).await.map(Ok)
+        let _ = timeout(TAKEOVER_STEP_DEADLINE, group.close()).await;
+        channel.request_or_abort(Message::Serve(volume), None).await.map(Ok)
     }
 
-    async fn serve_on(&self) {
+    async fn resume_serving(&self) {
         let export = &self.export;
         export.forget_channel();
         export.shares_sockets.store(false, Ordering::SeqCst);
-        export.members.seal(false);
+        export.connections.seal(false);
         if export.is_accepting() {
             return;
         }
         if let Some(devices) = &self.devices {
-            devices.serve_on().await;
+            devices.resume_serving().await;
         }
         export.begin_accepting(Vec::new());
     }
 }
 
-async fn send_listeners(channel: &Channel, listeners: &[Passed]) -> io::Result<()> {
-    for Passed { place, inode, socket } in listeners {
+async fn send_listeners(channel: &Channel, listeners: &[PassedListener]) -> io::Result<()> {
+    for PassedListener {
+        address: place,
+        inode,
+        socket,
+    } in listeners
+    {
         let place = place.clone();
         let inode = *inode;
         channel
-            .demand(Message::Listener { place, inode }, Some(socket.as_fd()))
+            .request_or_abort(Message::Listener { place, inode }, Some(socket.as_fd()))
             .await?;
     }
     Ok(())
 }
 
-async fn send_parcels(channel: &Channel, parcels: Result<Vec<Parcel>, String>) -> io::Result<Answer> {
+async fn send_connections(channel: &Channel, parcels: Result<Vec<PassedConnection>, String>) -> io::Result<Response> {
     let parcels = match parcels {
         Ok(parcels) => parcels,
         Err(why) => return Ok(Err(why)),
     };
-    for Parcel { state, socket } in parcels {
+    for PassedConnection { state, socket } in parcels {
         if let Err(why) = channel
             .request(Message::Connection(state), Some(socket.as_fd()))
             .await?

@@ -5,7 +5,7 @@ use cairn_proto::keys::ClusterKey;
 use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 use cairn_trust::rustls::pki_types::UnixTime;
 use cairn_trust::rustls::{ClientConnection, StreamOwned};
-use cairn_trust::tls::{Expect, client_config, server_name};
+use cairn_trust::tls::{ServerIdentity, client_config, server_name};
 use cairn_trust::{Authority, Claims, Identity, Role};
 
 use super::*;
@@ -50,7 +50,7 @@ fn open(world: &World, guest: &Identity, volume: &str) -> Result<Client, String>
     let config = client_config(
         guest,
         &guest.key(),
-        Expect::Keys(vec![world.identity.key().fingerprint]),
+        ServerIdentity::Keys(vec![world.identity.key().fingerprint]),
     );
     let session = ClientConnection::new(Arc::new(config), server_name()).unwrap();
     let stream = Box::new(StreamOwned::new(session, socket));

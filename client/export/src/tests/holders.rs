@@ -54,7 +54,7 @@ fn a_volume_that_was_taken_over_is_opened_anew_for_who_comes_while_others_still_
     old.send(READ, 5, 0, 512, &[]);
     assert_eq!(old.reply(), (5, 5), "EIO, for good");
     drop(old);
-    world.wait_told("close");
+    world.wait_for_event("close");
     assert_eq!(new.read_at(0, 512), [2; 512]);
     assert_eq!(world.count("close"), 1);
 }

@@ -29,7 +29,7 @@ fn a_client_that_leaves_in_the_middle_leaves_no_trace() {
     let mut gone = world.client();
     gone.send(WRITE, 1, 0, 4096, &[1; 4096]);
     gone.send(WRITE, 2, 0, 8192, &[2; 100]);
-    world.wait_told("write 0+4096");
+    world.wait_for_event("write 0+4096");
     drop(gone);
     // Its result comes when another connection may have its place.
     let mut next = world.client();
@@ -51,12 +51,12 @@ fn what_a_client_had_not_begun_when_it_went_does_not_come_over_its_successors_wr
         world.change(|shared| (shared.hold, shared.room) = (true, Some(1)));
         gone.send(WRITE, 1, 0, 4096, &[1; 4096]);
         gone.send(WRITE, 2, 4096, 4096, &[1; 4096]);
-        world.wait_told("write 0+4096");
+        world.wait_for_event("write 0+4096");
         drop(gone);
         let mut next = world.client();
         world.change(|shared| shared.room = Some(2));
         next.send(WRITE, 3, 4096, 4096, &[2; 4096]);
-        world.wait_told("write 4096+4096");
+        world.wait_for_event("write 4096+4096");
         world.change(|shared| (shared.hold, shared.room) = (false, None));
         assert_eq!(next.reply(), (0, 3));
         assert!(next.read_at(4096, 512) == [2; 512], "tcp: {tcp}: its write is gone");
@@ -70,9 +70,9 @@ fn a_client_that_has_gone_holds_neither_its_place_nor_its_volume() {
     world.change(|shared| shared.hold = true);
     let mut gone = world.client();
     gone.send(WRITE, 1, 0, 4096, &[1; 4096]);
-    world.wait_told("write 0+4096");
+    world.wait_for_event("write 0+4096");
     drop(gone);
-    world.wait_told("close");
+    world.wait_for_event("close");
 }
 
 #[test]

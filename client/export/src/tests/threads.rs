@@ -4,7 +4,7 @@ use super::*;
 use crate::limits::CONNECTIONS_PER_VOLUME_MAX;
 
 fn told(core: &Mutex<Shared>) -> Vec<String> {
-    core.lock().unwrap().told.clone()
+    core.lock().unwrap().events.clone()
 }
 
 #[test]
@@ -86,15 +86,15 @@ fn the_end_waits_for_all_threads() {
     let mut client = world.client();
     world.change(|shared| shared.hold = true);
     client.send(FLUSH, 1, 0, 0, &[]);
-    world.wait_told("Flush");
+    world.wait_for_event("Flush");
     let running = world.running.take().unwrap();
     running.stop();
     wait("the first thread ends", || !world.socket().exists());
-    assert!(!running.is_over());
+    assert!(!running.has_ended());
     world.change(|shared| shared.hold = false);
     assert_eq!(client.reply(), (0, 1));
     world.running = Some(running);
-    assert_eq!(world.shut_down().join().unwrap(), Ok(Ended::default()));
+    assert_eq!(world.shut_down().join().unwrap(), Ok(ShutdownSummary::default()));
     assert_eq!(world.count("close"), 1);
 }
 

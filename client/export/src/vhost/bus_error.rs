@@ -2,7 +2,7 @@
 //!
 //! The kernel sends SIGBUS if the file has shrunk or if no huge page is free. Neither a file seal nor an earlier check
 //! prevents the latter, because the hypervisor can punch a hole at any time. The handler therefore maps a private page
-//! at the address, and the access returns a `Fault`.
+//! at the address, and the access returns a `MemoryFault`.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
@@ -13,17 +13,17 @@ use std::{io, mem, ptr};
 
 use vm_memory::MmapRegion;
 
-use crate::vhost::protocol::Fault;
+use crate::vhost::protocol::MemoryFault;
 
 /// Describes a shared memory access in progress to the signal handler. Lives on the accessing thread's stack.
-struct Access<'a> {
+struct GuardedAccess<'a> {
     region: &'a MmapRegion,
     page_bytes: usize,
     is_lost: &'a AtomicBool,
 }
 
 thread_local! {
-    /// This thread's `Access` in progress, or null. The variable needs no lazy initialization and has no destructor, so
+    /// This thread's `GuardedAccess` in progress, or null. The variable needs no lazy initialization and has no destructor, so
     /// a signal handler may read it.
     static CURRENT: AtomicPtr<c_void> = const { AtomicPtr::new(ptr::null_mut()) };
 }
@@ -31,7 +31,7 @@ thread_local! {
 /// The previous SIGBUS handler. `None` if installing this module's handler failed.
 static FORMER: OnceLock<Option<libc::sigaction>> = OnceLock::new();
 
-impl Drop for Access<'_> {
+impl Drop for GuardedAccess<'_> {
     #[inline]
     fn drop(&mut self) {
         compiler_fence(SeqCst);
@@ -40,7 +40,7 @@ impl Drop for Access<'_> {
 }
 
 /// Installs the SIGBUS handler on the first call. Returns the system's normal page size in bytes.
-pub(super) fn prepare() -> io::Result<usize> {
+pub(super) fn install_handler() -> io::Result<usize> {
     // SAFETY: An all-zero `sigaction` is valid, and the handler has the signature that `SA_SIGINFO` requires.
     let former = FORMER.get_or_init(|| unsafe {
         let (mut action, mut former): (libc::sigaction, libc::sigaction) = mem::zeroed();
@@ -60,12 +60,12 @@ pub(super) fn guarded<T>(
     region: &MmapRegion,
     page_bytes: usize,
     is_lost: &AtomicBool,
-    work: impl FnOnce() -> Result<T, Fault>,
-) -> Result<T, Fault> {
+    work: impl FnOnce() -> Result<T, MemoryFault>,
+) -> Result<T, MemoryFault> {
     if is_lost.load(Relaxed) {
-        return Err(Fault);
+        return Err(MemoryFault);
     }
-    let access = Access {
+    let access = GuardedAccess {
         region,
         page_bytes,
         is_lost,
@@ -74,12 +74,18 @@ pub(super) fn guarded<T>(
     compiler_fence(SeqCst);
     let result = work();
     compiler_fence(SeqCst);
-    if is_lost.load(Relaxed) { Err(Fault) } else { result }
+    if is_lost.load(Relaxed) {
+        Err(MemoryFault)
+    } else {
+        result
+    }
 }
 
 extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
-    let current = CURRENT.with(|current| current.load(Relaxed)).cast::<Access<'_>>();
-    // SAFETY: The kernel passes a valid `info`. An `Access` clears `CURRENT` when it is dropped, on this same thread.
+    let current = CURRENT
+        .with(|current| current.load(Relaxed))
+        .cast::<GuardedAccess<'_>>();
+    // SAFETY: The kernel passes a valid `info`. An `GuardedAccess` clears `CURRENT` when it is dropped, on this same thread.
     let (address, access) = unsafe { ((*info).si_addr() as usize, current.as_ref()) };
     if let Some(access) = access.filter(|it| address.wrapping_sub(it.region.as_ptr() as usize) < it.region.size()) {
         let page = (address - address % access.page_bytes) as *mut c_void;

@@ -11,9 +11,9 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-use super::connection::Over;
+use super::connection::EndReason;
 use crate::vhost::protocol::limits::{FILES_MAX, PAYLOAD_BYTES_MAX};
-use crate::vhost::protocol::{HEADER_BYTES, Header, Message, Violation};
+use crate::vhost::protocol::{HEADER_BYTES, Header, Message, ProtocolViolation};
 
 /// A vhost-user control socket and the partially received message.
 pub(super) struct Channel {
@@ -35,7 +35,7 @@ impl Channel {
 
     /// Returns the next message, or `None` if it is still incomplete. Never reads past the message's end, so file
     /// descriptors stay with the message that carried them.
-    pub(super) fn receive(&mut self) -> Result<Option<(Header, Message, Vec<OwnedFd>)>, Over> {
+    pub(super) fn receive(&mut self) -> Result<Option<(Header, Message, Vec<OwnedFd>)>, EndReason> {
         if !self.fill(HEADER_BYTES)? {
             return Ok(None);
         }
@@ -49,13 +49,13 @@ impl Channel {
         Ok(Some((header, message, std::mem::take(&mut self.files))))
     }
 
-    fn fill(&mut self, end: usize) -> Result<bool, Over> {
+    fn fill(&mut self, end: usize) -> Result<bool, EndReason> {
         while self.filled < end {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
             let mut beside = RecvAncillaryBuffer::new(&mut space);
             let mut into = [IoSliceMut::new(&mut self.bytes[self.filled..end])];
             match recvmsg(&self.stream, &mut into, &mut beside, RecvFlags::CMSG_CLOEXEC).map(|got| got.bytes) {
-                Ok(0) | Err(Errno::CONNRESET) => return Err(Over::Closed),
+                Ok(0) | Err(Errno::CONNRESET) => return Err(EndReason::Closed),
                 Ok(count) => self.filled += count,
                 Err(Errno::AGAIN) => return Ok(false),
                 Err(Errno::INTR) => {}
@@ -67,7 +67,7 @@ impl Channel {
                 }
             }
             if self.files.len() > FILES_MAX {
-                return Err(Violation("a message has too many files").into());
+                return Err(ProtocolViolation("a message has too many files").into());
             }
         }
         Ok(true)

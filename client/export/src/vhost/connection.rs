@@ -13,24 +13,24 @@ use std::sync::Arc;
 use cairn_client::core::api::VolumeDescription;
 use cairn_client::driver::limits::ROUNDS_MAX;
 use cairn_client::driver::socket::{Readiness, Stream};
-use cairn_client::frontend::{Cause, Context, DiskId, Event, FileEvent, Flow, Frontend, Interest, Tag, disk_id};
+use cairn_client::frontend::{CloseCause, Context, DiskId, Event, FileEvent, Flow, Frontend, Interest, Tag, disk_id};
 use cairn_client::volume::api::{VolumeError, VolumeReply};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::GuestName;
 use cairn_proto::time::Time;
 
-use self::disk::{Disk, Session};
+use self::disk::{DiskState, Session};
 use super::channel::{self, Channel};
+use super::client_slot::{ClientSlot, SlotGuard};
 use super::eventfd;
 use super::mapping::{self, Mapper, Mapping};
 use super::protocol::limits::RINGS_MAX;
-use super::protocol::{Action, Device, Header, Message, Token, Violation};
-use super::seat::{Seat, Sitting};
-use crate::access::Pass;
-use crate::guests::{Link, Plug};
+use super::protocol::{Action, Device, Header, Message, ProtocolViolation, Token};
+use crate::access::Authorization;
+use crate::guests::{DomainProcess, PlugGuard};
 use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN};
-use crate::shared::{Counted, Shared, split_name};
-use crate::takeover::{self, Member, VolumeArrived};
+use crate::shared::{ExportState, GaugeGuard, split_name};
+use crate::takeover::{self, Registration, VolumeArrived};
 
 /// Key under which the control socket is polled. Each virtqueue's kick eventfd uses the virtqueue's index as its key.
 const SOCKET: usize = RINGS_MAX;
@@ -46,16 +46,16 @@ struct RingFiles {
 }
 
 pub(super) struct Connection {
-    export: Arc<Shared>,
-    _counted: Counted,
+    export: Arc<ExportState>,
+    _gauge_guard: GaugeGuard,
     _linked: Arc<()>,
     readiness: Readiness,
-    sitting: Sitting,
-    member: Member,
+    slot_guard: SlotGuard,
+    registration: Registration,
     /// Guard that protects the volume from deletion until the guest's claim takes over that role.
-    plug: Option<Plug>,
+    plug: Option<PlugGuard>,
     /// Disk size in bytes that was last recorded in the export's roster.
-    noted_bytes: u64,
+    recorded_bytes: u64,
     /// Name of the vhost-user socket, including any `:ID` suffix. `disk_name` is the name without the suffix.
     name: String,
     disk_name: String,
@@ -68,7 +68,7 @@ pub(super) struct Connection {
     backend: Option<OwnedFd>,
     /// Time until which memory regions that the hypervisor has removed stay mapped.
     removed_until: Option<Time>,
-    disk: Disk,
+    disk: DiskState,
     /// Id of the disk that this connection has opened. The connection never switches to another disk.
     opened: Option<DiskId>,
     session: Session,
@@ -82,7 +82,7 @@ pub(super) struct Connection {
 
 /// Reason why a vhost-user connection ends.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Over {
+pub(super) enum EndReason {
     #[error("the hypervisor has closed it")]
     Closed,
     #[error("a page of the guest's memory is missing: its file has shrunk, or the host has no free huge page")]
@@ -92,7 +92,7 @@ pub(super) enum Over {
     #[error("{0}")]
     Refused(String),
     #[error("{0}")]
-    Violation(#[from] Violation),
+    Violation(#[from] ProtocolViolation),
     #[error("{0}")]
     Io(#[from] io::Error),
 }
@@ -103,15 +103,17 @@ impl Frontend for Connection {
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
-        let acted = self.act(cx, event);
-        if let Some(over) = self.mapper.is_lost().then_some(Over::MemoryLost).or(acted.err()) {
+        let acted = self.on_event(cx, event);
+        if let Some(over) = self.mapper.is_lost().then_some(EndReason::MemoryLost).or(acted.err()) {
             self.end(cx, &over);
-            self.member.leave(cx);
+            self.registration.close(cx);
             return Flow::Close;
         }
-        if self.member.is_awaited() && self.device.is_idle() && matches!(self.session, Session::None | Session::Serving)
+        if self.registration.is_awaited()
+            && self.device.is_idle()
+            && matches!(self.session, Session::None | Session::Serving)
         {
-            self.member.rest(cx);
+            self.registration.report_quiescent(cx);
         }
         cx.hold(self.device.held_bytes());
         if self.poll() { Flow::Again } else { Flow::Wait }
@@ -143,7 +145,7 @@ impl Frontend for Connection {
     fn note(&mut self, file: usize, event: &FileEvent) {
         match file {
             SOCKET => self.readiness.note(event),
-            ring => self.device.kicked(ring),
+            ring => self.device.handle_kick(ring),
         }
     }
 
@@ -152,8 +154,8 @@ impl Frontend for Connection {
         has_message || (!self.is_blocked && self.device.has_requests())
     }
 
-    fn rest(&mut self) {
-        self.device.rest();
+    fn stop_polling(&mut self) {
+        self.device.stop_polling();
     }
 }
 
@@ -162,11 +164,11 @@ impl Connection {
     /// `link` identifies the peer if the connection was set up through libvirt.
     pub(super) fn new(
         cx: &Context<'_>,
-        export: &Arc<Shared>,
-        seat: &Seat,
+        export: &Arc<ExportState>,
+        seat: &ClientSlot,
         name: &str,
         stream: Stream,
-        link: Option<Link>,
+        link: Option<DomainProcess>,
     ) -> Result<Connection, String> {
         if let Some(client) = seat.client() {
             return Err(format!("{client} uses the socket"));
@@ -177,31 +179,32 @@ impl Connection {
             .map_or_else(|| cairn_wire::local::peer_user(&stream), |link| Ok(link.user))
             .map_err(|error| error.to_string())?;
         let own_user = rustix::process::geteuid().as_raw();
-        let pass = Pass::of_user(&export.config.access, own_user, user)?;
-        if !pass.opens(&disk_name, None) {
-            return Err(pass.refusal(&disk_name));
+        let pass = Authorization::for_user(&export.config.access, own_user, user)?;
+        if !pass.may_open(&disk_name, None) {
+            return Err(pass.denial_message(&disk_name));
         }
         let process = link.map_or_else(|| cairn_wire::local::peer_process(&stream), |link| Some(link.process));
         let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
         if guest.name == GuestName::NONE && !export.config.read_only {
-            let words = &guest.words;
-            tracing::warn!("{words} can take back a disk that it has lost: use `cairn attach {name} --guest ID`");
+            let description = &guest.description;
+            tracing::warn!("{description} can take back a disk that it has lost: use `cairn attach {name} --guest ID`");
         }
-        let sitting = seat.take(&guest.words, stream.as_fd());
+        let sitting = seat.acquire(&guest.description, stream.as_fd());
         Ok(Connection {
             export: export.clone(),
-            _counted: Counted::new(&export.vhost_connections),
+            _gauge_guard: GaugeGuard::new(&export.vhost_connections),
             _linked: export.roster.link(name, &cx.name_guest(None, process, ""), user),
             readiness: Readiness::default(),
-            sitting: sitting.map_err(|error| error.to_string())?,
+            slot_guard: sitting.map_err(|error| error.to_string())?,
 
             plug: (!export.is_read_only(&disk_name)).then(|| {
-                export
-                    .roster
-                    .plug(&disk_name, format!("{} at {}", guest.words, export.config.words))
+                export.roster.plug(
+                    &disk_name,
+                    format!("{} at {}", guest.description, export.config.description),
+                )
             }),
-            noted_bytes: 0,
-            member: export.members.add(),
+            recorded_bytes: 0,
+            registration: export.connections.add(),
             name: name.to_string(),
             channel: Channel::new(stream),
             // Root and the export's own user are trusted, because they could kill the export anyway.
@@ -215,7 +218,7 @@ impl Connection {
             files: BTreeMap::new(),
             backend: None,
             removed_until: None,
-            disk: Disk::Closed,
+            disk: DiskState::Closed,
             opened: None,
             session: Session::None,
             is_blocked: false,
@@ -223,37 +226,41 @@ impl Connection {
         })
     }
 
-    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), Over> {
-        if self.member.follow(cx, &event) && self.member.must_leave() {
-            return Err(Over::Shutdown);
+    fn on_event(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), EndReason> {
+        if self.registration.poll_commands(cx, &event) && self.registration.must_close() {
+            return Err(EndReason::Shutdown);
         }
         match event {
-            Event::Close(Cause::Io(error)) => return Err(error.into()),
-            Event::Close(Cause::Shutdown | Cause::Outdated) => return Err(Over::Shutdown),
+            Event::Close(CloseCause::Io(error)) => return Err(error.into()),
+            Event::Close(CloseCause::Shutdown | CloseCause::Outdated) => return Err(EndReason::Shutdown),
             // Start nothing for a hypervisor that has disconnected: its guest may be running elsewhere.
-            _ if self.readiness.closed => return Err(Over::Closed),
+            _ if self.readiness.closed => return Err(EndReason::Closed),
             Event::Turn => {
                 cx.keep_polling();
                 return self.drive(cx, true);
             }
             Event::Tick => self.tick(cx)?,
-            Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, Disk::Opening(Some(_))) => {
+            Event::Message(it) if it.is::<VolumeArrived>() && matches!(self.disk, DiskState::Opening(Some(_))) => {
                 self.open_disk(cx);
             }
             // The kick eventfds are never read, so after a move the new thread immediately gets an event for every ring
             // that was ever kicked.
-            Event::Described(answer) => match self.member.screen(cx, answer) {
+            Event::Described(result) => match self.registration.filter_lookup(cx, result) {
                 Ok(volume) => {
                     let disk = takeover::Disk::new(
                         disk_id(&volume),
                         &self.disk_name,
                         self.export.is_read_only(&self.disk_name),
                     );
-                    return self.member.enter(disk).then(|| cx.open(volume)).ok_or(Over::Shutdown);
+                    return self
+                        .registration
+                        .register_disk(disk)
+                        .then(|| cx.open(volume))
+                        .ok_or(EndReason::Shutdown);
                 }
-                failed => self.take_disk(cx, failed)?,
+                failed => self.handle_disk_opened(cx, failed)?,
             },
-            Event::Opened(answer) => self.take_disk(cx, answer)?,
+            Event::Opened(result) => self.handle_disk_opened(cx, result)?,
             Event::HandedOver if matches!(self.session, Session::HandingOver(_)) => self.end_handover(),
             _ => {}
         }
@@ -261,11 +268,11 @@ impl Connection {
     }
 
     /// Processes control messages, guest requests and device actions. New messages and requests are taken only if
-    /// `has_turn`, for fairness: a guest can refill its ring as fast as it is emptied.
-    fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), Over> {
-        self.is_blocked = cx.is_draining() || self.member.is_paused();
+    /// `has_free_slot`, for fairness: a guest can refill its ring as fast as it is emptied.
+    fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), EndReason> {
+        self.is_blocked = cx.is_draining() || self.registration.is_paused();
         // The volume was being closed on behalf of another guest and has now been reopened.
-        if let (Session::Wanted(rings), Disk::Open(_), false) = (self.session, self.disk, self.is_blocked) {
+        if let (Session::Requested(rings), DiskState::Open(_), false) = (self.session, self.disk, self.is_blocked) {
             self.begin_session(cx, rings);
         }
         if has_turn {
@@ -273,20 +280,20 @@ impl Connection {
                 if !self.read_message(cx)? {
                     break;
                 }
-                self.act_for_device(cx)?;
+                self.run_device_actions(cx)?;
             }
             self.take_ring_requests(cx);
         }
         self.device.signal();
-        self.act_for_device(cx)?;
+        self.run_device_actions(cx)?;
         match self.is_abandoned || (cx.is_draining() && self.device.is_idle()) {
-            true => Err(Over::Shutdown),
+            true => Err(EndReason::Shutdown),
             false => Ok(()),
         }
     }
 
     /// Reads and handles one control message. Returns false if none is available or the device cannot accept one yet.
-    fn read_message(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
+    fn read_message(&mut self, cx: &mut Context<'_>) -> Result<bool, EndReason> {
         if !self.readiness.readable || !self.device.wants_message() {
             return Ok(false);
         }
@@ -304,7 +311,7 @@ impl Connection {
         header: Header,
         message: &Message,
         files: Vec<OwnedFd>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), EndReason> {
         let mut files = files.into_iter();
         let mut mappings = Vec::new();
         for (window, file) in message.windows().into_iter().zip(&mut files) {
@@ -328,7 +335,7 @@ impl Connection {
         Ok(self.device.handle(header, message, mappings)?)
     }
 
-    fn act_for_device(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+    fn run_device_actions(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
         while let Some(action) = self.device.poll_action() {
             let stream = &self.channel.stream;
             match action {
@@ -339,9 +346,9 @@ impl Connection {
                 // Ignore errors: a hypervisor that does not read this socket only misses a resize notification.
                 Action::Notify(bytes) => drop(self.backend.as_ref().map(|to| channel::send(to, &bytes, &[]))),
                 Action::NeedDisk => match self.disk {
-                    Disk::Closed => self.open_disk(cx),
-                    Disk::Gone => return Err(Over::Refused("its volume is gone".to_string())),
-                    Disk::Opening(_) | Disk::Open(_) => {}
+                    DiskState::Closed => self.open_disk(cx),
+                    DiskState::Gone => return Err(EndReason::Refused("its volume is gone".to_string())),
+                    DiskState::Opening(_) | DiskState::Open(_) => {}
                 },
                 Action::Started(rings) => self.begin_session(cx, rings),
                 Action::HandOver(rings) => self.hand_over(cx, rings),
@@ -392,17 +399,17 @@ impl Connection {
 
     /// Logs the end of the connection and ends its session. In-flight requests stay marked in shared memory, so that
     /// the next export replays them.
-    fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
+    fn end(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         let socket = &self.name;
-        let from = &self.guest.words;
-        if matches!(over, Over::Closed | Over::Io(_)) && self.device.is_unused() && cx.may_log() {
+        let from = &self.guest.description;
+        if matches!(over, EndReason::Closed | EndReason::Io(_)) && self.device.is_unused() && cx.may_log() {
             tracing::warn!(
                 socket,
                 from,
                 "the hypervisor has left before it used the disk. QEMU wants a queue for each CPU, and a disk has at most \
                  {RINGS_MAX}: add `num-queues=4` to its device"
             );
-        } else if matches!(over, Over::Closed | Over::Shutdown) {
+        } else if matches!(over, EndReason::Closed | EndReason::Shutdown) {
             tracing::debug!(socket, from, "a vhost-user connection ended: {over}");
         } else if cx.may_log() {
             tracing::warn!(socket, from, "a vhost-user connection was closed: {over}");

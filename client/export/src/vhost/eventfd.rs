@@ -66,7 +66,7 @@ impl Aio {
         // SAFETY: `list` holds one valid request without a buffer, and the kernel uses it only during the call.
         while unsafe { libc::syscall(libc::SYS_io_submit, self.context, 1usize, list.as_ptr()) } != 1 {
             match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::WouldBlock => self.collect(),
+                error if error.kind() == io::ErrorKind::WouldBlock => self.reap(),
                 error => return Err(error),
             }
         }
@@ -75,7 +75,7 @@ impl Aio {
 
     /// Reaps completed events to free slots in the AIO context.
     #[cold]
-    fn collect(&self) {
+    fn reap(&self) {
         let mut events = [[0u64; 4]; SIGNALS_UNCOLLECTED_MAX];
         let count = events.len();
         let no_timeout = ptr::null::<libc::timespec>();

@@ -13,7 +13,7 @@ use vm_memory::{FileOffset, MmapRegion, VolatileMemory as _};
 
 use super::bus_error;
 use crate::limits::{MAPPED_BYTES_MAX, MAPPED_BYTES_PER_CONNECTION_MAX, MAPPING_BYTES_MIN, UNMAP_QUEUE_MAX};
-use crate::vhost::protocol::{Fault, Memory, Window};
+use crate::vhost::protocol::{Memory, MemoryFault, Window};
 
 /// File system magic number of hugetlbfs, from `linux/magic.h`.
 const HUGETLBFS_MAGIC: u32 = 0x9584_58f6;
@@ -35,9 +35,9 @@ static UNMAPPER: LazyLock<SyncSender<(MmapRegion, Charge)>> = LazyLock::new(|| {
 pub(super) struct Mapper {
     /// Whether the hypervisor may share files that are not sealed against shrinking.
     is_trusted: bool,
-    of_user: Share,
+    user_share: Share,
     /// Counter of the bytes mapped by this connection. Its pool is unlimited; `map` checks the limit.
-    own: Share,
+    connection_share: Share,
     is_lost: Arc<AtomicBool>,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Mapping {
     /// The mapping, which starts at file offset 0 because the requested range need not be page-aligned. `None` only
     /// during drop.
     region: Option<(MmapRegion, Charge)>,
-    _own: Charge,
+    _charge: Charge,
     start: u64,
     page_bytes: usize,
     is_lost: Arc<AtomicBool>,
@@ -56,8 +56,8 @@ impl Mapper {
     pub(super) fn new(user: u32, is_trusted: bool) -> Mapper {
         Mapper {
             is_trusted,
-            of_user: MAPPED.share(user),
-            own: Pool::new(usize::MAX).share(()),
+            user_share: MAPPED.share(user),
+            connection_share: Pool::new(usize::MAX).share(()),
             is_lost: Arc::default(),
         }
     }
@@ -70,7 +70,7 @@ impl Mapper {
     /// Maps `window` of `file`. An untrusted hypervisor's file must be sealed or on hugetlbfs, which guarantees that it
     /// is in memory: a page fault on a disk or network file could block forever.
     pub(super) fn map(&self, file: OwnedFd, window: Window) -> io::Result<Mapping> {
-        let small_page_bytes = bus_error::prepare()?;
+        let small_page_bytes = bus_error::install_handler()?;
         let seals = fcntl_get_seals(&file);
         let system = seals.and_then(|_| fstatfs(&file)).ok();
         let huge_page_bytes = system
@@ -89,13 +89,13 @@ impl Mapper {
         }
         // Round up, because the kernel refuses to unmap part of a huge page and the entire mapping would leak.
         let bytes = (end as usize).next_multiple_of(huge_page_bytes.unwrap_or(1));
-        if self.own.held() + bytes > MAPPED_BYTES_PER_CONNECTION_MAX {
+        if self.connection_share.held() + bytes > MAPPED_BYTES_PER_CONNECTION_MAX {
             let most = MAPPED_BYTES_PER_CONNECTION_MAX >> 40;
             return Err(io::Error::other(format!(
                 "the guest shares more than {most} TiB of memory: give it its disks over NBD"
             )));
         }
-        let Some(charge) = self.of_user.take(bytes.max(MAPPING_BYTES_MIN)) else {
+        let Some(charge) = self.user_share.try_charge(bytes.max(MAPPING_BYTES_MIN)) else {
             return Err(io::Error::other(
                 "the guests of this user have too much memory: start another export",
             ));
@@ -103,7 +103,7 @@ impl Mapper {
         let region = MmapRegion::from_file(FileOffset::new(file, 0), bytes).map_err(io::Error::other)?;
         Ok(Mapping {
             region: Some((region, charge)),
-            _own: self.own.charge(bytes),
+            _charge: self.connection_share.charge(bytes),
             start: window.offset,
             page_bytes: huge_page_bytes.unwrap_or(small_page_bytes),
             is_lost: self.is_lost.clone(),
@@ -115,39 +115,43 @@ impl Mapping {
     /// Runs `work` on the mapping, guarded against SIGBUS. All accesses to the shared memory must go through this
     /// function.
     #[inline]
-    fn access<T, E>(&self, offset: u64, work: impl FnOnce(&MmapRegion, usize) -> Result<T, E>) -> Result<T, Fault> {
-        let at = self.start.checked_add(offset).ok_or(Fault)? as usize;
-        let (region, _) = self.region.as_ref().ok_or(Fault)?;
+    fn access<T, E>(
+        &self,
+        offset: u64,
+        work: impl FnOnce(&MmapRegion, usize) -> Result<T, E>,
+    ) -> Result<T, MemoryFault> {
+        let at = self.start.checked_add(offset).ok_or(MemoryFault)? as usize;
+        let (region, _) = self.region.as_ref().ok_or(MemoryFault)?;
         bus_error::guarded(region, self.page_bytes, &self.is_lost, || {
-            work(region, at).map_err(|_| Fault)
+            work(region, at).map_err(|_| MemoryFault)
         })
     }
 }
 
 impl Memory for Mapping {
-    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), MemoryFault> {
         self.access(offset, |region, at| {
             region.get_slice(at, into.len()).map(|it| _ = it.copy_to(into))
         })
     }
 
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
         self.access(offset, |region, at| {
             region.get_slice(at, from.len()).map(|it| it.copy_from(from))
         })
     }
 
-    fn load(&self, offset: u64) -> Result<u16, Fault> {
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
         let load = |number: &AtomicU16| u16::from_le(number.load(Ordering::Acquire));
         self.access(offset, |region, at| region.get_atomic_ref(at).map(load))
     }
 
-    fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
         let store = |number: &AtomicU16| number.store(value.to_le(), Ordering::Release);
         self.access(offset, |region, at| region.get_atomic_ref(at).map(store))
     }
 
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
         let set = |byte: &AtomicU8| _ = byte.fetch_or(bits, Ordering::Release);
         self.access(offset, |region, at| region.get_atomic_ref(at).map(set))
     }
@@ -201,15 +205,15 @@ mod tests {
         mapping.store(6, 0x0102).unwrap();
         mapping.set_bits(6, 4).unwrap();
         assert_eq!(mapping.load(6), Ok(0x0106));
-        assert_eq!((mapping.load(5), mapping.load(8)), (Err(Fault), Err(Fault)));
-        assert_eq!(mapping.write(7, &[1, 1]), Err(Fault));
+        assert_eq!((mapping.load(5), mapping.load(8)), (Err(MemoryFault), Err(MemoryFault)));
+        assert_eq!(mapping.write(7, &[1, 1]), Err(MemoryFault));
 
         let mapper = Mapper::new(0, true);
         let file = unsealed();
         let mapping = mapper.map(file.try_clone().unwrap(), window(0, 8192)).unwrap();
         ftruncate(&file, 4096).unwrap();
         assert_eq!((mapping.load(0), mapper.is_lost()), (Ok(0), false));
-        assert_eq!(mapping.read(0, &mut [0; 8192]), Err(Fault));
-        assert_eq!((mapping.load(0), mapper.is_lost()), (Err(Fault), true));
+        assert_eq!(mapping.read(0, &mut [0; 8192]), Err(MemoryFault));
+        assert_eq!((mapping.load(0), mapper.is_lost()), (Err(MemoryFault), true));
     }
 }

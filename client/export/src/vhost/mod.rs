@@ -1,16 +1,16 @@
 //! The vhost-user-blk server, through which a hypervisor serves a disk to its guest over shared memory.
 //!
-//! Reading order: [`protocol`] (state machine without I/O), `sockets` and `seat` (where hypervisors connect),
+//! Reading order: [`protocol`] (state machine without I/O), `sockets` and `client_slot` (where hypervisors connect),
 //! `connection` (transfers messages and file descriptors), `channel` and `mapping` (system calls).
 
 pub mod protocol;
 
 mod bus_error;
 mod channel;
+mod client_slot;
 mod connection;
 mod eventfd;
 mod mapping;
-mod seat;
 mod sockets;
 
 pub(crate) use sockets::{Sockets, pass_sockets, socket_file, socket_name, take_sockets};

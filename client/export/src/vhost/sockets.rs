@@ -14,13 +14,13 @@ use cairn_proto::time::Time;
 use slab::Slab;
 use tokio::sync::oneshot;
 
+use super::client_slot::ClientSlot;
 use super::connection::Connection;
-use super::seat::Seat;
-use crate::control::{AttachError, Request, Verb, is_socket_name};
-use crate::guests::Link;
+use crate::control::{AttachError, Request, SocketOp, is_socket_name};
+use crate::guests::DomainProcess;
 use crate::limits::{SOCKET_KEPT, SOCKETS_CHECKED_PER_TICK, VHOST_SOCKETS_MAX};
-use crate::listen::{Listen, Listener, Passed, make_own_dir};
-use crate::shared::{Shared, split_name};
+use crate::listen::{ListenAddress, Listener, PassedListener, create_private_dir};
+use crate::shared::{ExportState, split_name};
 
 const SUFFIX: &str = ".sock";
 /// Replaces the `/` of `TENANT/NAME` in a socket's file name.
@@ -29,7 +29,7 @@ const SLASH: &str = "+";
 /// The frontend that owns all vhost-user listening sockets of an export. Each socket is polled under its key in
 /// `sockets`.
 pub(crate) struct Sockets {
-    export: Arc<Shared>,
+    export: Arc<ExportState>,
     dir: PathBuf,
     sockets: Slab<Socket>,
     /// Keys of the sockets that may have a pending connection.
@@ -39,28 +39,28 @@ pub(crate) struct Sockets {
     /// Whether this process serves the socket directory. False while the other process of a take-over does.
     is_active: bool,
     /// Listeners inherited from the old process, held here while the directory is scanned.
-    passed: Vec<Passed>,
+    passed: Vec<PassedListener>,
 }
 
-enum Takeover {
-    Pass(oneshot::Sender<io::Result<Vec<Passed>>>),
-    Take(Vec<Passed>),
+enum TakeoverStep {
+    Pass(oneshot::Sender<io::Result<Vec<PassedListener>>>),
+    Take(Vec<PassedListener>),
 }
 
 /// Stops accepting on the vhost-user sockets, and returns duplicates of them for a take-over.
-pub(crate) async fn pass_sockets(export: &Shared) -> io::Result<Vec<Passed>> {
+pub(crate) async fn pass_sockets(export: &ExportState) -> io::Result<Vec<PassedListener>> {
     let Some(sockets) = export.vhost_sockets.get() else {
         return Ok(Vec::new());
     };
     let (reply, passed) = oneshot::channel();
-    sockets.send(Takeover::Pass(reply));
+    sockets.send(TakeoverStep::Pass(reply));
     passed.await.map_err(io::Error::other)?
 }
 
 /// Starts serving the vhost-user sockets that are now in the directory, reusing the inherited listeners in `passed`.
-pub(crate) fn take_sockets(export: &Shared, passed: Vec<Passed>) {
+pub(crate) fn take_sockets(export: &ExportState, passed: Vec<PassedListener>) {
     if let Some(sockets) = export.vhost_sockets.get() {
-        sockets.send(Takeover::Take(passed));
+        sockets.send(TakeoverStep::Take(passed));
     }
 }
 
@@ -69,9 +69,9 @@ struct Socket {
     listener: Listener,
     /// Name of the socket: `VOLUME` or `VOLUME@SNAPSHOT`, optionally followed by `:ID`.
     name: String,
-    seat: Seat,
+    slot: ClientSlot,
     /// Time at which the socket was last requested or seen in use. Determines the order of eviction.
-    wanted: Time,
+    last_used: Time,
 }
 
 impl Frontend for Sockets {
@@ -88,13 +88,13 @@ impl Frontend for Sockets {
     fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
         match event {
             _ if cx.is_draining() => Flow::Close,
-            Event::Message(message) if message.is::<Takeover>() => {
+            Event::Message(message) if message.is::<TakeoverStep>() => {
                 self.take_step(cx, *message.downcast().expect("it was just seen"));
                 Flow::Again
             }
             _ if !self.is_active => Flow::Wait,
             Event::Tick if self.export.config.libvirt.is_some() => {
-                self.check_some(cx);
+                self.check_next_files(cx);
                 self.accept(cx)
             }
             Event::Turn | Event::Tick => self.accept(cx),
@@ -102,14 +102,14 @@ impl Frontend for Sockets {
                 let Request { name, verb, reply } =
                     *message.downcast().expect("only the control socket has its address");
                 drop(reply.send(match verb {
-                    Verb::Attach => self.attach(cx, &name),
-                    Verb::Offer => self.listen(cx, &name).inspect_err(|error| {
+                    SocketOp::Attach => self.attach(cx, &name),
+                    SocketOp::Offer => self.listen(cx, &name).inspect_err(|error| {
                         if cx.may_log() {
                             tracing::warn!(socket = name, "can't make a vhost-user socket: {error}");
                         }
                     }),
-                    Verb::Adopt(stream, link) => self.adopt(cx, &name, stream, link),
-                    Verb::Detach => self.detach(cx, &name),
+                    SocketOp::Adopt(stream, link) => self.adopt(cx, &name, stream, link),
+                    SocketOp::Detach => self.detach(cx, &name),
                 }));
                 Flow::Wait
             }
@@ -123,7 +123,7 @@ impl Frontend for Sockets {
 }
 
 impl Sockets {
-    pub(crate) fn new(export: Arc<Shared>, dir: PathBuf) -> Sockets {
+    pub(crate) fn new(export: Arc<ExportState>, dir: PathBuf) -> Sockets {
         Sockets {
             export,
             dir,
@@ -138,7 +138,7 @@ impl Sockets {
     fn activate(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.is_active = true;
         let dir = &self.dir;
-        for name in left_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
+        for name in existing_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
             if let Err(error) = self.attach(cx, &name) {
                 tracing::warn!("`{name}` is not served over vhost-user: {error}");
             }
@@ -146,14 +146,14 @@ impl Sockets {
         Ok(())
     }
 
-    fn take_step(&mut self, cx: &mut Context<'_>, step: Takeover) {
+    fn take_step(&mut self, cx: &mut Context<'_>, step: TakeoverStep) {
         match step {
-            Takeover::Pass(reply) => {
+            TakeoverStep::Pass(reply) => {
                 self.is_active = false;
                 let listeners = self.sockets.iter().map(|(_, socket)| &socket.listener);
-                let _ = reply.send(listeners.map(|it| it.pass(it.place())).collect());
+                let _ = reply.send(listeners.map(|it| it.duplicate(it.local_address())).collect());
             }
-            Takeover::Take(passed) => {
+            TakeoverStep::Take(passed) => {
                 self.passed = passed;
                 if let Err(error) = self.activate(cx) {
                     tracing::warn!("can't serve the vhost-user sockets: {error}");
@@ -180,35 +180,43 @@ impl Sockets {
         }
         let path = self.dir.join(socket_file(name));
         if let Some(key) = self.key_of(name) {
-            self.sockets[key].wanted = cx.now();
-            return self.mend(cx, key).map(|()| path);
+            self.sockets[key].last_used = cx.now();
+            return self.repair(cx, key).map(|()| path);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX && self.export.config.libvirt.is_some() {
-            self.make_room(cx);
+            self.evict_idle(cx);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX {
             return refused(format!("this export has {VHOST_SOCKETS_MAX} sockets: detach some"));
         }
-        let listener = match Listener::inherit(&Listen::Unix(path.clone()), &mut self.passed) {
+        let listener = match Listener::inherit(&ListenAddress::Unix(path.clone()), &mut self.passed) {
             Some(listener) => listener,
-            None => Listener::lasting(&path, self.export.config.access.socket).map_err(|error| failed(&error))?,
+            None => {
+                Listener::bind_persistent(&path, self.export.config.access.socket).map_err(|error| failed(&error))?
+            }
         };
         let watched = cx.watch(self.sockets.vacant_key(), &listener, Interest::READABLE);
         watched.map_err(|error| failed(&error))?;
         let name = name.to_string();
-        let seat = Seat::default();
+        let seat = ClientSlot::default();
         self.sockets.insert(Socket {
             listener,
             name,
-            seat,
-            wanted: cx.now(),
+            slot: seat,
+            last_used: cx.now(),
         });
         Ok(path)
     }
 
-    fn adopt(&mut self, cx: &mut Context<'_>, name: &str, stream: Stream, link: Link) -> Result<PathBuf, AttachError> {
+    fn adopt(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &str,
+        stream: Stream,
+        link: DomainProcess,
+    ) -> Result<PathBuf, AttachError> {
         let path = self.listen(cx, name)?;
-        let seat = &self.sockets[self.key_of(name).expect("it was just made")].seat;
+        let seat = &self.sockets[self.key_of(name).expect("it was just made")].slot;
         let connection = Connection::new(cx, &self.export, seat, name, stream, Some(link));
         cx.add(connection.map_err(AttachError::Refused)?)
             .map_err(|error| failed(&error))?;
@@ -217,30 +225,30 @@ impl Sockets {
 
     /// Recreates the socket's file if it was removed or its owner or mode was changed. A connected client is not
     /// affected.
-    fn mend(&mut self, cx: &mut Context<'_>, key: usize) -> Result<(), AttachError> {
+    fn repair(&mut self, cx: &mut Context<'_>, key: usize) -> Result<(), AttachError> {
         let listener = &mut self.sockets[key].listener;
-        let mended = listener.mended(self.export.config.access.socket);
-        let Some(mended) = mended.map_err(|error| failed(&error))? else {
+        let replacement = listener.rebind_if_changed(self.export.config.access.socket);
+        let Some(replacement) = replacement.map_err(|error| failed(&error))? else {
             return Ok(());
         };
         cx.unwatch(key);
-        *listener = mended;
+        *listener = replacement;
         cx.watch(key, &*listener, Interest::READABLE)
             .map_err(|error| failed(&error))
     }
 
     /// Checks and repairs the next few socket files. A hot-plug comes without notice, so every socket must always be
     /// usable.
-    fn check_some(&mut self, cx: &mut Context<'_>) {
+    fn check_next_files(&mut self, cx: &mut Context<'_>) {
         for _ in 0..SOCKETS_CHECKED_PER_TICK.min(self.sockets.capacity()) {
             self.checked = (self.checked + 1) % self.sockets.capacity();
             let Some(socket) = self.sockets.get_mut(self.checked) else {
                 continue;
             };
-            if socket.seat.client().is_some() {
-                socket.wanted = cx.now();
+            if socket.slot.client().is_some() {
+                socket.last_used = cx.now();
             }
-            if let Err(error) = self.mend(cx, self.checked)
+            if let Err(error) = self.repair(cx, self.checked)
                 && cx.may_log()
             {
                 tracing::warn!("can't mend a vhost-user socket: {error}");
@@ -250,11 +258,12 @@ impl Sockets {
 
     /// Evicts the idle socket that has been unused for longest. Sockets with a guest ID are kept, because removing one
     /// would report its guest as ended.
-    fn make_room(&mut self, cx: &mut Context<'_>) {
-        let is_spare =
-            |it: &&Socket| it.wanted + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.seat.client().is_none();
+    fn evict_idle(&mut self, cx: &mut Context<'_>) {
+        let is_spare = |it: &&Socket| {
+            it.last_used + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.slot.client().is_none()
+        };
         let spare = self.sockets.iter().map(|(_, socket)| socket).filter(is_spare);
-        if let Some(name) = spare.min_by_key(|it| it.wanted).map(|it| it.name.clone()) {
+        if let Some(name) = spare.min_by_key(|it| it.last_used).map(|it| it.name.clone()) {
             let _ = self.detach(cx, &name);
         }
     }
@@ -262,7 +271,7 @@ impl Sockets {
     /// Removes a socket that has no client. This counts as a clean disconnect of its last guest (D2).
     fn detach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         let mut socket = self.remove(cx, name)?;
-        if let Some((volume, guest)) = socket.seat.detach() {
+        if let Some((volume, guest)) = socket.slot.detach() {
             cx.guest_ended(volume, guest);
         }
         Ok(socket.listener.remove_file())
@@ -270,7 +279,7 @@ impl Sockets {
 
     fn remove(&mut self, cx: &mut Context<'_>, name: &str) -> Result<Socket, AttachError> {
         let key = self.key_of(name).ok_or(AttachError::NotAttached)?;
-        if let Some(client) = self.sockets[key].seat.client() {
+        if let Some(client) = self.sockets[key].slot.client() {
             return Err(AttachError::InUse(format!("{client} is connected to its socket")));
         }
         cx.unwatch(key);
@@ -289,7 +298,10 @@ impl Sockets {
         let mut flow = Flow::Wait;
         self.ready.retain(|key| {
             let Socket {
-                listener, name, seat, ..
+                listener,
+                name,
+                slot: seat,
+                ..
             } = &self.sockets[*key];
             for _ in 0..ROUNDS_MAX {
                 let connection = match listener.accept() {
@@ -327,9 +339,9 @@ pub(crate) fn socket_name(file: &str) -> Option<String> {
 }
 
 /// Returns the names of the sockets in `dir`, creating the directory if it is missing.
-fn left_names(dir: &Path) -> io::Result<Vec<String>> {
+fn existing_names(dir: &Path) -> io::Result<Vec<String>> {
     // The directory may be world-readable, because each socket's own mode controls who can connect.
-    make_own_dir(dir, 0o755)?;
+    create_private_dir(dir, 0o755)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -1,7 +1,7 @@
 //! Reads the image formats that have a single table of large blocks: VDI, VHD and VHDX. They are specified by
 //! VirtualBox's `VDICore.h`, Microsoft's "Virtual Hard Disk Image Format Specification", and MS-VHDX.
 
-use super::read::{Piece, Reader, Stored};
+use super::read::{ExtentEncoding, ImageExtent, Reader};
 use super::{Input, Sink, damaged, field, names_other_files, unsupported};
 use crate::Failure;
 use crate::limits::IMAGE_TABLE_BYTES_MAX;
@@ -18,11 +18,11 @@ const FILE_PARAMETERS: u64 = 0x4d43_fa36_caa1_6737;
 const DISK_SIZE: u64 = 0x4876_cd1b_2fa5_4224;
 const SECTOR_SIZE: u64 = 0x4709_a96f_8141_bf1d;
 
-pub(super) struct Blocks {
+pub(super) struct BlockImage {
     pub(super) size_bytes: u64,
     block_bytes: u64,
     /// File offset of each block's data; `None` for a block that is not allocated.
-    places: Vec<Option<u64>>,
+    file_offsets: Vec<Option<u64>>,
 }
 
 /// The footer of a VHD file, in its last sector. A dynamic VHD has a copy in its first sector. Numbers are big-endian.
@@ -46,8 +46,8 @@ impl VhdFooter {
     }
 }
 
-impl Blocks {
-    pub(super) fn of_vdi(input: &mut Input) -> Result<Blocks, Failure> {
+impl BlockImage {
+    pub(super) fn of_vdi(input: &mut Input) -> Result<BlockImage, Failure> {
         let header = input.read(0, 456)?;
         let u32_at = |at| u64::from(u32::from_le_bytes(field(&header, at)));
         if header[64..68] != *VDI_MAGIC || u32_at(68) != 0x1_0001 || u32_at(360) != 512 {
@@ -56,7 +56,7 @@ impl Blocks {
         if !matches!(u32_at(76), 1 | 2) || header[424..] != [0; 32] {
             return Err(names_other_files());
         }
-        let mut blocks = Blocks::new(u64::from_le_bytes(field(&header, 368)), u32_at(376))?;
+        let mut blocks = BlockImage::new(u64::from_le_bytes(field(&header, 368)), u32_at(376))?;
         let data = u32_at(344);
         let extra = u32_at(380);
         if blocks.count() > u32_at(384) || extra > 1 << 20 {
@@ -66,11 +66,11 @@ impl Blocks {
         let table = input.read(u32_at(340), blocks.count() * 4)?;
         let indexes = table.chunks(4).map(|entry| u32::from_le_bytes(field(entry, 0)));
         let place = |index: u32| (index < u32::MAX - 1).then(|| data + u64::from(index) * step + extra);
-        blocks.places = indexes.map(place).collect();
+        blocks.file_offsets = indexes.map(place).collect();
         Ok(blocks)
     }
 
-    pub(super) fn of_vhd(input: &mut Input, footer: &VhdFooter) -> Result<Blocks, Failure> {
+    pub(super) fn of_vhd(input: &mut Input, footer: &VhdFooter) -> Result<BlockImage, Failure> {
         if !footer.is_dynamic {
             return Err(names_other_files());
         }
@@ -79,7 +79,7 @@ impl Blocks {
             return Err(damaged("its second header is wrong"));
         }
         let u32_at = |at| u64::from(u32::from_be_bytes(field(&header, at)));
-        let mut blocks = Blocks::new(footer.size_bytes, u32_at(32))?;
+        let mut blocks = BlockImage::new(footer.size_bytes, u32_at(32))?;
         if blocks.count() > u32_at(28) {
             return Err(damaged("its table is impossible"));
         }
@@ -87,11 +87,11 @@ impl Blocks {
         let table = input.read(u64::from_be_bytes(field(&header, 16)), blocks.count() * 4)?;
         let sectors = table.chunks(4).map(|entry| u32::from_be_bytes(field(entry, 0)));
         let place = |sector: u32| (sector != u32::MAX).then(|| u64::from(sector) * 512 + bitmap_bytes);
-        blocks.places = sectors.map(place).collect();
+        blocks.file_offsets = sectors.map(place).collect();
         Ok(blocks)
     }
 
-    pub(super) fn of_vhdx(input: &mut Input) -> Result<Blocks, Failure> {
+    pub(super) fn of_vhdx(input: &mut Input) -> Result<BlockImage, Failure> {
         let start = input.read(0, 256 << 10)?;
         let u64_at = |bytes: &[u8], at| u64::from_le_bytes(field(bytes, at));
         let u32_at = |bytes: &[u8], at| u64::from(u32::from_le_bytes(field(bytes, at)));
@@ -126,7 +126,7 @@ impl Blocks {
                 "has sectors of 4096 bytes, and a guest would not find its partitions",
             ));
         }
-        let mut blocks = Blocks::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
+        let mut blocks = BlockImage::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
         // The table has one sector-bitmap entry after the block entries of each 4 GiB.
         let per_bitmap = (4 << 30) / blocks.block_bytes;
         let table = region(TABLE_REGION)?;
@@ -137,7 +137,7 @@ impl Blocks {
         let table = input.read(u64_at(&table, 16), entries * 8)?;
         for block in 0..blocks.count() {
             let entry = u64_at(&table, (block + block / per_bitmap) as usize * 8);
-            blocks.places.push(match entry & 7 {
+            blocks.file_offsets.push(match entry & 7 {
                 0..=3 | 5 => None,
                 6 if entry >> 63 == 0 => Some(entry >> 20 << 20),
                 _ => return Err(damaged("a table has an impossible entry")),
@@ -146,16 +146,16 @@ impl Blocks {
         Ok(blocks)
     }
 
-    fn new(size_bytes: u64, block_bytes: u64) -> Result<Blocks, Failure> {
+    fn new(size_bytes: u64, block_bytes: u64) -> Result<BlockImage, Failure> {
         let is_possible = size_bytes > 0 && block_bytes.is_power_of_two() && (512..=256 << 20).contains(&block_bytes);
         if !is_possible || size_bytes / block_bytes > IMAGE_TABLE_BYTES_MAX / 8 {
             return Err(damaged("its size, or that of its blocks, is impossible"));
         }
         let places = Vec::new();
-        Ok(Blocks {
+        Ok(BlockImage {
             size_bytes,
             block_bytes,
-            places,
+            file_offsets: places,
         })
     }
 
@@ -165,18 +165,18 @@ impl Blocks {
 
     pub(super) fn read_data(&self, reader: &mut Reader<'_, impl Sink>) -> Result<(), Failure> {
         for (place, offset) in self
-            .places
+            .file_offsets
             .iter()
             .zip((0..self.size_bytes).step_by(self.block_bytes as usize))
         {
             if let Some(place) = *place {
                 let length = self.block_bytes.min(self.size_bytes - offset) as u32;
-                let stored = Stored::Plain;
-                reader.add(Piece {
-                    place,
+                let stored = ExtentEncoding::Plain;
+                reader.add(ImageExtent {
+                    file_offset: place,
                     offset,
                     length,
-                    stored,
+                    encoding: stored,
                 })?;
             }
         }

@@ -168,7 +168,7 @@ impl Header {
 
     /// Returns the snapshot that the file was exported from, or `None` if a guest has modified the file. The content
     /// equals that snapshot unless `qemu-img commit` has merged changes into the file.
-    pub(crate) fn shown(&self) -> Option<Lineage> {
+    pub(crate) fn source_snapshot(&self) -> Option<Lineage> {
         self.lineage.filter(|_| self.is_untouched)
     }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::sync::Arc;
 
-use super::cut_off;
+use super::truncated;
 use crate::Failure;
 use crate::limits::{COPY_PIECE_BYTES, PIPE_LOOK_BACK_BYTES};
 
@@ -51,7 +51,7 @@ impl Input {
     }
 
     /// Returns a second, independent reader of this input; `None` for a pipe.
-    pub(crate) fn again(&self) -> Option<Input> {
+    pub(crate) fn duplicate(&self) -> Option<Input> {
         self.part(0..self.length()?)
     }
 
@@ -65,10 +65,10 @@ impl Input {
     }
 
     /// Converts the input into a buffered sequential reader.
-    pub(super) fn into_reader(self) -> BufReader<Sequential> {
+    pub(super) fn into_reader(self) -> BufReader<SequentialReader> {
         let input = self;
         let offset = 0;
-        BufReader::with_capacity(COPY_PIECE_BYTES as usize, Sequential { input, offset })
+        BufReader::with_capacity(COPY_PIECE_BYTES as usize, SequentialReader { input, offset })
     }
 
     /// Reads `count` bytes at `offset`. Returns fewer only at the end of the input.
@@ -106,7 +106,7 @@ impl Input {
         if bytes.len() as u64 == count {
             Ok(bytes)
         } else {
-            Err(cut_off())
+            Err(truncated())
         }
     }
 
@@ -132,12 +132,12 @@ impl Input {
 }
 
 /// Adapts an `Input` to `Read` and `Seek`, for decompression and tar libraries.
-pub(super) struct Sequential {
+pub(super) struct SequentialReader {
     input: Input,
     offset: u64,
 }
 
-impl Read for Sequential {
+impl Read for SequentialReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let data = self.input.take(self.offset, buffer.len() as u64)?;
         buffer[..data.len()].copy_from_slice(&data);
@@ -146,7 +146,7 @@ impl Read for Sequential {
     }
 }
 
-impl io::Seek for Sequential {
+impl io::Seek for SequentialReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.offset = match to {
             SeekFrom::Start(offset) => offset,
@@ -164,7 +164,7 @@ pub(super) fn needs_file() -> Failure {
 pub(super) fn unreadable(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::NotSeekable => needs_file(),
-        io::ErrorKind::UnexpectedEof => cut_off(),
+        io::ErrorKind::UnexpectedEof => truncated(),
         _ => Failure::failed(format!("can't read the image: {error}")),
     }
 }

@@ -43,10 +43,10 @@ impl Layout {
     /// Appends the range `bytes`, which must follow all earlier ranges. A partly covered cluster counts as data.
     pub(crate) fn add(&mut self, bytes: Range<u64>, content: Content) -> Result<(), Failure> {
         let cluster = 1 << self.cluster_bits;
-        let whole = bytes.start.div_ceil(cluster)..bytes.end / cluster;
-        self.push(bytes.start / cluster..whole.start, Content::Data);
-        self.push(whole.clone(), content);
-        self.push(whole.end..bytes.end.div_ceil(cluster), Content::Data);
+        let full_clusters = bytes.start.div_ceil(cluster)..bytes.end / cluster;
+        self.push(bytes.start / cluster..full_clusters.start, Content::Data);
+        self.push(full_clusters.clone(), content);
+        self.push(full_clusters.end..bytes.end.div_ceil(cluster), Content::Data);
         if self.runs.len() > IMAGE_RUNS_MAX {
             return Err(
                 Failure::failed(format!("the data lies in more than {IMAGE_RUNS_MAX} pieces"))

@@ -27,15 +27,14 @@ pub(crate) use digest::Digest;
 pub(crate) use header::{Header, Lineage, SnapshotId};
 pub(crate) use input::Input;
 pub(crate) use layout::{Content, Layout};
-pub use open::Told;
-pub(crate) use open::{Image, Packing};
-pub(crate) use write::{Backing, qcow2_bytes, seal, write_tables};
+pub use open::ImageHints;
+pub(crate) use open::{Compression, Image};
+pub(crate) use write::{Backing, qcow2_bytes, write_digest, write_tables};
 
-use crate::{Failure, Kind};
+use crate::{Failure, FailureKind};
 
 /// The format of an image file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "the names say it")]
 pub enum Format {
     Raw,
     Qcow2,
@@ -59,7 +58,7 @@ pub(crate) trait Sink {
         true
     }
     /// Reports progress: the image file has been read up to `_position` bytes.
-    fn reached(&mut self, _position: u64) {}
+    fn report_position(&mut self, _position: u64) {}
 }
 
 impl Format {
@@ -128,13 +127,13 @@ fn damaged(what: &str) -> Failure {
     Failure::failed(format!("the image is damaged: {what}")).hint("Get the file again, or try `qemu-img check`.")
 }
 
-fn cut_off() -> Failure {
+fn truncated() -> Failure {
     Failure::failed("the image is cut off: it ends too early").hint("Get the file again.")
 }
 
 /// Returns the error for an image that Cairn can't import directly, although `qemu-img` may be able to convert it.
 fn unsupported(what: &str) -> Failure {
-    Failure::new(Kind::Refused, format!("the image {what}"))
+    Failure::new(FailureKind::Refused, format!("the image {what}"))
         .hint("If you trust it, make one plain file of it: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
 }
 

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::units::ByteSize;
 
-use super::blocks::{Blocks, VDI_MAGIC, VHD_MAGIC, VHDX_MAGIC, VhdFooter};
+use super::blocks::{BlockImage, VDI_MAGIC, VHD_MAGIC, VHDX_MAGIC, VhdFooter};
 use super::input::{needs_file, unreadable};
 use super::read::{Reader, read_raw};
 use super::vmdk::Vmdk;
-use super::{Format, Header, Input, Sink, cut_off, damaged, header, ova, vmdk};
+use super::{Format, Header, Input, Sink, damaged, header, ova, truncated, vmdk};
 use crate::Failure;
 use crate::limits::COPY_PIECE_BYTES;
 
@@ -49,51 +49,54 @@ const NO_DISKS: [(&[u8], &str); 16] = [
 
 /// The compression applied to an image file as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Packing {
+pub(crate) enum Compression {
     Gzip,
     Xz,
     Zstd,
     Bzip2,
 }
 
-impl Packing {
+impl Compression {
     /// All compression formats, each with its file extension and magic number.
-    const ALL: [(Packing, &str, &[u8]); 4] = [
-        (Packing::Gzip, "gz", b"\x1f\x8b\x08"),
-        (Packing::Xz, "xz", b"\xfd7zXZ\0"),
-        (Packing::Zstd, "zst", b"\x28\xb5\x2f\xfd"),
-        (Packing::Bzip2, "bz2", b"BZh"),
+    const ALL: [(Compression, &str, &[u8]); 4] = [
+        (Compression::Gzip, "gz", b"\x1f\x8b\x08"),
+        (Compression::Xz, "xz", b"\xfd7zXZ\0"),
+        (Compression::Zstd, "zst", b"\x28\xb5\x2f\xfd"),
+        (Compression::Bzip2, "bz2", b"BZh"),
     ];
 
-    pub(crate) fn of_name(name: &Path) -> Option<Packing> {
+    pub(crate) fn of_name(name: &Path) -> Option<Compression> {
         let end = name.extension()?;
-        Packing::ALL.iter().find(|it| end == it.1).map(|it| it.0)
+        Compression::ALL.iter().find(|it| end == it.1).map(|it| it.0)
     }
 
-    fn of_content(first: &[u8]) -> Option<Packing> {
-        Packing::ALL.iter().find(|it| first.starts_with(it.2)).map(|it| it.0)
+    fn of_content(first: &[u8]) -> Option<Compression> {
+        Compression::ALL
+            .iter()
+            .find(|it| first.starts_with(it.2))
+            .map(|it| it.0)
     }
 
     /// Returns `name` without its compression extension, such as `.gz`.
     pub(super) fn strip(name: &Path) -> PathBuf {
-        Packing::of_name(name).map_or_else(|| name.to_path_buf(), |_| name.with_extension(""))
+        Compression::of_name(name).map_or_else(|| name.to_path_buf(), |_| name.with_extension(""))
     }
 
     /// Wraps `input` in a decompressor. Reads from the result fail if the stream is truncated or a checksum is wrong.
-    fn unpack(self, input: Input) -> Result<Input, Failure> {
+    fn decompress(self, input: Input) -> Result<Input, Failure> {
         let packed = input.into_reader();
         Ok(match self {
-            Packing::Gzip => Input::pipe(flate2::bufread::MultiGzDecoder::new(packed)),
-            Packing::Xz => Input::pipe(liblzma::bufread::XzDecoder::new_multi_decoder(packed)),
-            Packing::Bzip2 => Input::pipe(bzip2::bufread::MultiBzDecoder::new(packed)),
-            Packing::Zstd => Input::pipe(zstd::Decoder::with_buffer(packed).map_err(unreadable)?),
+            Compression::Gzip => Input::pipe(flate2::bufread::MultiGzDecoder::new(packed)),
+            Compression::Xz => Input::pipe(liblzma::bufread::XzDecoder::new_multi_decoder(packed)),
+            Compression::Bzip2 => Input::pipe(bzip2::bufread::MultiBzDecoder::new(packed)),
+            Compression::Zstd => Input::pipe(zstd::Decoder::with_buffer(packed).map_err(unreadable)?),
         })
     }
 }
 
 /// The information that the user has supplied about an image to import.
 #[derive(Clone, Default, Debug)]
-pub struct Told {
+pub struct ImageHints {
     /// The file's name. Its extensions may indicate the format and the compression.
     pub name: PathBuf,
     /// The image format; `None` infers it from the file name, or else from the content.
@@ -107,24 +110,24 @@ pub struct Told {
 /// An opened image file whose headers have been parsed.
 pub(crate) struct Image {
     input: Input,
-    body: Body,
+    body: ImageBody,
     pub(crate) format: Format,
     /// Size of the virtual disk, in bytes.
     pub(crate) size_bytes: u64,
     /// Warnings to show to the user, such as a guessed format.
-    pub(crate) remarks: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
-enum Body {
-    Raw(End),
+enum ImageBody {
+    Raw(RawEnd),
     Qcow2(Header),
     Vmdk(Vmdk),
-    Blocks(Blocks),
+    Blocks(BlockImage),
 }
 
 /// The way in which the end of a raw image's data is determined.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum RawEnd {
     /// The data is known to be `size_bytes` long. A footer may follow it.
     Known,
     /// The data ends with its compressed stream, which detects truncation. It may be shorter than `size_bytes`.
@@ -137,19 +140,19 @@ enum End {
 impl Image {
     /// Opens an image of any supported format. This may need a full pass over the file; `reached` receives the number
     /// of bytes read so far.
-    pub(crate) fn open(mut input: Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
-        let plain = Packing::strip(&told.name);
-        let format = told.format.or(Format::of_name(&plain));
+    pub(crate) fn open(mut input: Input, hints: &ImageHints, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
+        let plain = Compression::strip(&hints.name);
+        let format = hints.format.or(Format::of_name(&plain));
         let mut first = input.read_up_to(0, 512)?;
-        let packing = Packing::of_content(&first).filter(|_| format != Some(Format::Raw) || plain != told.name);
+        let packing = Compression::of_content(&first).filter(|_| format != Some(Format::Raw) || plain != hints.name);
         if first.is_empty() {
             return Err(Failure::failed("the image is empty"));
-        } else if packing.is_none() && plain != told.name {
+        } else if packing.is_none() && plain != hints.name {
             return Err(damaged("its name says that it is compressed, and it is not"));
         }
-        let packed = packing.zip(input.again());
+        let packed = packing.zip(input.duplicate());
         if let Some(packing) = packing {
-            input = packing.unpack(input)?;
+            input = packing.decompress(input)?;
             first = input.read_up_to(0, 512)?;
         }
         let is_at = |at: usize, magic: &[u8]| first.get(at..).is_some_and(|rest| rest.starts_with(magic));
@@ -161,39 +164,39 @@ impl Image {
         };
         if let Some(format) = format.or(seen).filter(|_| !is_flat) {
             return match format {
-                Format::Ova => Image::of_ova(&input, told, reached),
-                _ if told.disk.is_some() => Err(no_archive()),
+                Format::Ova => Image::of_ova(&input, hints, reached),
+                _ if hints.disk.is_some() => Err(not_an_archive()),
                 _ => Image::of_format(input, format),
             };
-        } else if told.disk.is_some() {
-            return Err(no_archive());
+        } else if hints.disk.is_some() {
+            return Err(not_an_archive());
         }
         let other = NO_DISKS.iter().find(|(magic, _)| is_at(0, magic)).map(|it| it.1);
         if let Some(what) = other.filter(|_| format.is_none()) {
-            return Err(no_disk(what));
+            return Err(not_a_disk(what));
         }
         let measured = match (input.length(), packed) {
             (Some(length), _) => Some((length, input.read_up_to(length.saturating_sub(512), 512)?)),
-            (None, Some(_)) if told.size.is_some() && format == Some(Format::Raw) => None,
-            (None, Some((packing, packed))) => Some(measure(packing.unpack(packed)?, reached)?),
+            (None, Some(_)) if hints.size.is_some() && format == Some(Format::Raw) => None,
+            (None, Some((packing, packed))) => Some(measure(packing.decompress(packed)?, reached)?),
             (None, None) => None,
         };
         let end = if packing.is_some() {
-            End::Checked
+            RawEnd::Checked
         } else {
-            End::Unchecked
+            RawEnd::Unchecked
         };
-        let mut image = Image::of_flat(input, format, measured, told.size.map(|size| (size.0, end)))?;
+        let mut image = Image::of_flat(input, format, measured, hints.size.map(|size| (size.0, end)))?;
         let looks = seen
             .map(|it| format!("a {} file", it.name()))
             .or(other.map(String::from));
-        let looks = looks.or(Packing::of_content(&first).map(|_| "compressed".to_string()));
+        let looks = looks.or(Compression::of_content(&first).map(|_| "compressed".to_string()));
         if format.is_none() && image.format == Format::Raw {
             image
-                .remarks
+                .warnings
                 .push("the image has no known header, so it counts as a raw disk".to_string());
-        } else if let Some(looks) = looks.filter(|_| told.format.is_none()) {
-            image.remarks.push(format!(
+        } else if let Some(looks) = looks.filter(|_| hints.format.is_none()) {
+            image.warnings.push(format!(
                 "the image counts as {} by its name, but it seems to be {looks}",
                 image.format.name()
             ));
@@ -210,15 +213,15 @@ impl Image {
                 if header.internal_snapshots > 0 {
                     remarks.push("the image has internal snapshots: only its present state counts".to_string());
                 }
-                Body::Qcow2(header)
+                ImageBody::Qcow2(header)
             }
-            Format::Vmdk => Body::Vmdk(Vmdk::read(&mut input)?),
-            Format::Vdi => Body::Blocks(Blocks::of_vdi(&mut input)?),
-            Format::Vhdx => Body::Blocks(Blocks::of_vhdx(&mut input)?),
+            Format::Vmdk => ImageBody::Vmdk(Vmdk::read(&mut input)?),
+            Format::Vdi => ImageBody::Blocks(BlockImage::of_vdi(&mut input)?),
+            Format::Vhdx => ImageBody::Blocks(BlockImage::of_vhdx(&mut input)?),
             Format::Raw | Format::Vhd | Format::Ova => {
                 let footer = VhdFooter::parse(&input.read_up_to(0, 512)?);
                 match footer.filter(|footer| format == Format::Vhd && !footer.is_fixed) {
-                    Some(footer) => Body::Blocks(Blocks::of_vhd(&mut input, &footer)?),
+                    Some(footer) => ImageBody::Blocks(BlockImage::of_vhd(&mut input, &footer)?),
                     None => {
                         let length = input.length().ok_or_else(needs_file)?;
                         let last = input.read_up_to(length.saturating_sub(512), 512)?;
@@ -228,35 +231,35 @@ impl Image {
             }
         };
         let size_bytes = match &body {
-            Body::Qcow2(header) => header.size_bytes,
-            Body::Vmdk(vmdk) => vmdk.size_bytes,
-            Body::Blocks(blocks) => blocks.size_bytes,
-            Body::Raw(_) => unreachable!("it has returned"),
+            ImageBody::Qcow2(header) => header.size_bytes,
+            ImageBody::Vmdk(vmdk) => vmdk.size_bytes,
+            ImageBody::Blocks(blocks) => blocks.size_bytes,
+            ImageBody::Raw(_) => unreachable!("it has returned"),
         };
         Ok(Image {
             input,
             body,
             format,
             size_bytes,
-            remarks,
+            warnings: remarks,
         })
     }
 
-    fn of_ova(archive: &Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
-        let (name, input) = ova::disk(archive, told.disk.as_deref(), reached)?;
+    fn of_ova(archive: &Input, hints: &ImageHints, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
+        let (name, input) = ova::disk(archive, hints.disk.as_deref(), reached)?;
         let remark = format!("the disk is {name:?} of the archive");
         // A name without a known extension counts as raw, so that nested archives are never opened.
-        let format = Format::of_name(&Packing::strip(&name)).or(Some(Format::Raw));
+        let format = Format::of_name(&Compression::strip(&name)).or(Some(Format::Raw));
         let mut image = Image::open(
             input,
-            &Told {
+            &ImageHints {
                 name,
                 format,
-                ..Told::default()
+                ..ImageHints::default()
             },
             reached,
         )?;
-        image.remarks.insert(0, remark);
+        image.warnings.insert(0, remark);
         Ok(image)
     }
 
@@ -266,19 +269,19 @@ impl Image {
         input: Input,
         format: Option<Format>,
         measured: Option<(u64, Vec<u8>)>,
-        stream: Option<(u64, End)>,
+        stream: Option<(u64, RawEnd)>,
     ) -> Result<Image, Failure> {
         let footer = measured.as_ref().and_then(|(length, last)| {
             VhdFooter::parse(last).filter(|footer| footer.is_fixed && footer.size_bytes <= length - 512)
         });
         let (format, (size_bytes, end)) = match (format, footer, measured) {
-            (None | Some(Format::Vhd), Some(footer), _) => (Format::Vhd, (footer.size_bytes, End::Known)),
-            (Some(Format::Vhd), None, Some(_)) => return Err(cut_off()),
+            (None | Some(Format::Vhd), Some(footer), _) => (Format::Vhd, (footer.size_bytes, RawEnd::Known)),
+            (Some(Format::Vhd), None, Some(_)) => return Err(truncated()),
             (Some(Format::Vhd), None, None) => return Err(needs_file()),
             (None, _, Some((length, _))) if !length.is_multiple_of(SECTOR_BYTES as u64) => {
-                return Err(no_disk("of an unknown kind, and its length is no multiple of 512"));
+                return Err(not_a_disk("of an unknown kind, and its length is no multiple of 512"));
             }
-            (_, _, Some((length, _))) => (Format::Raw, (length, End::Known)),
+            (_, _, Some((length, _))) => (Format::Raw, (length, RawEnd::Known)),
             (_, _, None) => {
                 let failure = Failure::usage("a raw image in a pipe does not tell its size");
                 (
@@ -287,28 +290,28 @@ impl Image {
                 )
             }
         };
-        let body = Body::Raw(end);
+        let body = ImageBody::Raw(end);
         let remarks = Vec::new();
         Ok(Image {
             input,
             body,
             format,
             size_bytes,
-            remarks,
+            warnings: remarks,
         })
     }
 
     /// Returns the qcow2 header; `None` for other formats.
     pub(crate) fn header(&self) -> Option<&Header> {
         match &self.body {
-            Body::Qcow2(header) => Some(header),
+            ImageBody::Qcow2(header) => Some(header),
             _ => None,
         }
     }
 
-    /// Returns the highest position that [`Sink::reached`] will receive, if it is known.
+    /// Returns the highest position that [`Sink::report_position`] will receive, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
-        matches!(self.body, Body::Raw(_))
+        matches!(self.body, ImageBody::Raw(_))
             .then_some(self.size_bytes)
             .or(self.input.length())
     }
@@ -316,15 +319,15 @@ impl Image {
     /// Passes the file's own content, without that of backing files, to `sink`. Fails if any of that content is
     /// missing.
     pub(crate) fn read(mut self, sink: &mut impl Sink) -> Result<(), Failure> {
-        if let Body::Raw(end) = self.body {
+        if let ImageBody::Raw(end) = self.body {
             let read = read_raw(&mut self.input, self.size_bytes, sink)?;
             let size = ByteSize(self.size_bytes);
-            if end != End::Known && !self.input.read_up_to(read, 1)?.is_empty() {
+            if end != RawEnd::Known && !self.input.read_up_to(read, 1)?.is_empty() {
                 return Err(Failure::usage(format!("the image has more than {size}")).hint("Give its exact --size."));
             }
             return match end {
-                End::Known if read < self.size_bytes => Err(cut_off()),
-                End::Unchecked if read < self.size_bytes => Err(Failure::failed(format!(
+                RawEnd::Known if read < self.size_bytes => Err(truncated()),
+                RawEnd::Unchecked if read < self.size_bytes => Err(Failure::failed(format!(
                     "the input has ended after {read} bytes of {size}, so it may be cut off"
                 ))
                 .hint("Give the exact --size, and grow the volume later. Or name the file, also a compressed one.")),
@@ -333,10 +336,10 @@ impl Image {
         }
         let mut reader = Reader::new(self.input, sink);
         match &self.body {
-            Body::Qcow2(header) => header.read_data(&mut reader)?,
-            Body::Vmdk(vmdk) => vmdk.read_data(&mut reader)?,
-            Body::Blocks(blocks) => blocks.read_data(&mut reader)?,
-            Body::Raw(_) => unreachable!("it has returned"),
+            ImageBody::Qcow2(header) => header.read_data(&mut reader)?,
+            ImageBody::Vmdk(vmdk) => vmdk.read_data(&mut reader)?,
+            ImageBody::Blocks(blocks) => blocks.read_data(&mut reader)?,
+            ImageBody::Raw(_) => unreachable!("it has returned"),
         }
         reader.finish()
     }
@@ -352,11 +355,11 @@ fn measure(mut input: Input, reached: &mut dyn FnMut(u64)) -> Result<(u64, Vec<u
     Ok((length, input.read_up_to(length.saturating_sub(512), 512)?))
 }
 
-fn no_archive() -> Failure {
+fn not_an_archive() -> Failure {
     Failure::usage("--disk chooses among the disks of an OVA, and the image is none")
 }
 
-fn no_disk(what: &str) -> Failure {
+fn not_a_disk(what: &str) -> Failure {
     Failure::usage(format!("the file is no disk image that Cairn reads: it is {what}"))
         .hint("Unpack or convert it first. If it is a raw disk after all, say --format raw.")
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use ring::digest::{self, Context};
 
 use super::input::{needs_file, unreadable};
-use super::{Format, Input, Packing, cut_off, damaged};
+use super::{Compression, Format, Input, damaged, truncated};
 use crate::Failure;
 use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX};
 
@@ -25,7 +25,7 @@ pub(super) fn disk(
     let mut manifest = String::new();
     let mut described = 0;
     for (name, mut input) in files(archive)? {
-        let plain = Packing::strip(&name);
+        let plain = Compression::strip(&name);
         let mut text =
             || Ok::<_, Failure>(String::from_utf8_lossy(&input.read_up_to(0, IMAGE_TEXT_BYTES_MAX)?).to_string());
         match plain.extension().and_then(|it| it.to_str()) {
@@ -54,7 +54,7 @@ pub(super) fn disk(
 }
 
 fn files(archive: &Input) -> Result<Vec<(PathBuf, Input)>, Failure> {
-    let mut tar = tar::Archive::new(archive.again().ok_or_else(needs_file)?.into_reader().into_inner());
+    let mut tar = tar::Archive::new(archive.duplicate().ok_or_else(needs_file)?.into_reader().into_inner());
     let mut files = Vec::new();
     for entry in tar.entries_with_seek().map_err(unreadable)?.take(OVA_FILES_MAX) {
         let entry = entry.map_err(unreadable)?;
@@ -63,7 +63,7 @@ fn files(archive: &Input) -> Result<Vec<(PathBuf, Input)>, Failure> {
             let input = archive.part(start..start.saturating_add(entry.size()));
             files.push((
                 entry.path().map_err(unreadable)?.to_path_buf(),
-                input.ok_or_else(cut_off)?,
+                input.ok_or_else(truncated)?,
             ));
         }
     }
@@ -84,7 +84,7 @@ fn check(manifest: &str, name: &Path, input: &Input, reached: &mut dyn FnMut(u64
         };
         (Path::new(file) == name).then_some((algorithm, sum.trim_matches([' ', '='])))
     });
-    let Some(((algorithm, expected), input)) = line.zip(input.again()) else {
+    let Some(((algorithm, expected), input)) = line.zip(input.duplicate()) else {
         return Ok(());
     };
     let mut context = Context::new(algorithm);

@@ -1,7 +1,7 @@
 //! Reads the tables of a qcow2 file. `docs/interop/qcow2.rst` of QEMU specifies the format.
 
 use super::header::{COMPRESSED, OFFSET, USED_ONCE, ZEROES};
-use super::read::{Piece, Reader, Stored, in_order};
+use super::read::{ExtentEncoding, ImageExtent, Reader, in_order};
 use super::{Header, Sink, damaged, field};
 use crate::Failure;
 
@@ -15,7 +15,7 @@ impl Header {
         let l1 = reader.table(self.l1_offset, self.size_bytes.div_ceil(span) * 8)?;
         let mut tables = Vec::new();
         for (entry, index) in l1.chunks(8).zip(0..) {
-            let place = self.place(u64::from_be_bytes(field(entry, 0)))?;
+            let place = self.cluster_offset(u64::from_be_bytes(field(entry, 0)))?;
             tables.extend(place.map(|place| (place, index * span)));
         }
         for (place, first) in in_order(tables)? {
@@ -34,11 +34,11 @@ impl Header {
     fn read_cluster(&self, reader: &mut Reader<'_, impl Sink>, entry: &[u8], offset: u64) -> Result<(), Failure> {
         let word = u64::from_be_bytes(field(entry, 0));
         let cluster = 1 << self.cluster_bits;
-        let piece = |place, offset: u64, length: u64, stored| Piece {
-            place,
+        let piece = |place, offset: u64, length: u64, stored| ImageExtent {
+            file_offset: place,
             offset,
             length: length.min(self.size_bytes - offset) as u32,
-            stored,
+            encoding: stored,
         };
         if word & COMPRESSED != 0 {
             let fields = word % COMPRESSED;
@@ -47,13 +47,13 @@ impl Header {
             let place = fields % (1 << place_bits);
             let bytes = (sectors * 512 - place % 512) as u32;
             let stored = if self.has_zstd {
-                Stored::Zstd(bytes)
+                ExtentEncoding::Zstd(bytes)
             } else {
-                Stored::Deflate(bytes)
+                ExtentEncoding::Deflate(bytes)
             };
             return reader.add(piece(place, offset, cluster, stored));
         }
-        let place = self.place(word & !ZEROES)?;
+        let place = self.cluster_offset(word & !ZEROES)?;
         // Each subcluster has one bit in `data` (allocated) and one in `zeroes` (reads as zeroes).
         let (parts, data, zeroes) = match self.has_subclusters {
             true => (
@@ -75,7 +75,7 @@ impl Header {
             .step_by(length as usize)
             .zip(0..)
         {
-            let piece = piece(place.unwrap_or(0) + at, offset + at, length, Stored::Plain);
+            let piece = piece(place.unwrap_or(0) + at, offset + at, length, ExtentEncoding::Plain);
             if data >> part & 1 == 1 {
                 reader.add(piece)?;
             } else if zeroes >> part & 1 == 1 {
@@ -86,7 +86,7 @@ impl Header {
     }
 
     /// Returns the file offset of the cluster that an L1 or L2 entry points to; `None` if it is unallocated.
-    fn place(&self, entry: u64) -> Result<Option<u64>, Failure> {
+    fn cluster_offset(&self, entry: u64) -> Result<Option<u64>, Failure> {
         let place = entry & !USED_ONCE;
         if place > OFFSET || !place.is_multiple_of(1 << self.cluster_bits) {
             return Err(damaged("a table has an impossible entry"));

@@ -32,26 +32,26 @@ pub(super) fn read_raw(input: &mut Input, bytes_max: u64, sink: &mut impl Sink) 
         }
         let end = offset + data.len() as u64;
         sink.data(offset, data.into())?;
-        sink.reached(end);
+        sink.report_position(end);
         offset = end;
     }
 }
 
 /// A contiguous extent of image data, as described by an allocation table.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Piece {
+pub(super) struct ImageExtent {
     /// Byte offset of the extent in the image file.
-    pub(super) place: u64,
+    pub(super) file_offset: u64,
     /// Byte offset of the extent in the virtual disk.
     pub(super) offset: u64,
     /// Length of the extent in the virtual disk (uncompressed), in bytes.
     pub(super) length: u32,
-    pub(super) stored: Stored,
+    pub(super) encoding: ExtentEncoding,
 }
 
 /// The encoding of an extent in the image file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stored {
+pub(super) enum ExtentEncoding {
     Plain,
     /// Compressed with deflate; the value is the maximum compressed size in bytes.
     Deflate(u32),
@@ -65,8 +65,8 @@ pub(super) struct Reader<'a, S> {
     input: Input,
     pub(super) sink: &'a mut S,
     /// The most recently added extent, kept so that an adjacent one can be merged into it.
-    last: Option<Piece>,
-    waiting: BinaryHeap<Reverse<Piece>>,
+    last: Option<ImageExtent>,
+    waiting: BinaryHeap<Reverse<ImageExtent>>,
 }
 
 impl<'a, S: Sink> Reader<'a, S> {
@@ -79,14 +79,14 @@ impl<'a, S: Sink> Reader<'a, S> {
         }
     }
 
-    /// Reads the table at file offset `place`. First reads the queued data that a pipe could not seek back to
+    /// Reads the table at file offset `file_offset`. First reads the queued data that a pipe could not seek back to
     /// afterwards.
     pub(super) fn table(&mut self, place: u64, bytes: u64) -> Result<Vec<u8>, Failure> {
         self.read_before(self.input.length().map_or(place, |_| u64::MAX))?;
         self.input.read(place, bytes)
     }
 
-    pub(super) fn add(&mut self, piece: Piece) -> Result<(), Failure> {
+    pub(super) fn add(&mut self, piece: ImageExtent) -> Result<(), Failure> {
         if !self.sink.wants(piece.offset..piece.offset + u64::from(piece.length)) {
             return Ok(());
         }
@@ -108,36 +108,38 @@ impl<'a, S: Sink> Reader<'a, S> {
 
     fn read_before(&mut self, place: u64) -> Result<(), Failure> {
         self.waiting.extend(self.last.take().map(Reverse));
-        while self.waiting.peek().is_some_and(|next| next.0.place < place)
+        while self.waiting.peek().is_some_and(|next| next.0.file_offset < place)
             && let Some(Reverse(piece)) = self.waiting.pop()
         {
             let length = u64::from(piece.length);
-            if piece.stored == Stored::Plain {
+            if piece.encoding == ExtentEncoding::Plain {
                 for at in (0..length).step_by(COPY_PIECE_BYTES as usize) {
-                    let data = self.input.read(piece.place + at, COPY_PIECE_BYTES.min(length - at))?;
+                    let data = self
+                        .input
+                        .read(piece.file_offset + at, COPY_PIECE_BYTES.min(length - at))?;
                     self.sink.data(piece.offset + at, data.into())?;
                 }
             } else {
-                let data = self.unpack(&piece)?;
+                let data = self.decompress(&piece)?;
                 self.sink.data(piece.offset, data.into())?;
             }
-            self.sink.reached(piece.place);
+            self.sink.report_position(piece.file_offset);
         }
         Ok(())
     }
 
-    fn unpack(&mut self, piece: &Piece) -> Result<Vec<u8>, Failure> {
+    fn decompress(&mut self, piece: &ImageExtent) -> Result<Vec<u8>, Failure> {
         let mut data = Vec::new();
         let length = u64::from(piece.length);
         // The last cluster may extend past the end of the disk, and a stream must be read to its end to verify its
         // checksum.
         let most = length + (4 << 20);
-        let (unpacked, is_short) = match piece.stored {
-            Stored::Plain => unreachable!("the caller reads it"),
-            Stored::Deflate(bytes) | Stored::Zstd(bytes) => {
-                let packed = self.input.read_up_to(piece.place, bytes.into())?;
-                let unpacked = match piece.stored {
-                    Stored::Zstd(_) => zstd::Decoder::with_buffer(&packed[..])
+        let (unpacked, is_short) = match piece.encoding {
+            ExtentEncoding::Plain => unreachable!("the caller reads it"),
+            ExtentEncoding::Deflate(bytes) | ExtentEncoding::Zstd(bytes) => {
+                let packed = self.input.read_up_to(piece.file_offset, bytes.into())?;
+                let unpacked = match piece.encoding {
+                    ExtentEncoding::Zstd(_) => zstd::Decoder::with_buffer(&packed[..])
                         .and_then(|stream| stream.single_frame().take(most).read_to_end(&mut data)),
                     _ => flate2::bufread::DeflateDecoder::new(&packed[..])
                         .take(most)
@@ -145,13 +147,13 @@ impl<'a, S: Sink> Reader<'a, S> {
                 };
                 (unpacked, packed.len() < bytes as usize)
             }
-            Stored::Grain => {
-                let marker = self.input.read(piece.place, 12)?;
+            ExtentEncoding::Grain => {
+                let marker = self.input.read(piece.file_offset, 12)?;
                 let bytes = u64::from(u32::from_le_bytes(field(&marker, 8)));
                 if u64::from_le_bytes(field(&marker, 0)) != piece.offset / 512 || bytes > most {
                     return Err(damaged("a table names a wrong grain"));
                 }
-                let packed = self.input.read(piece.place + 12, bytes)?;
+                let packed = self.input.read(piece.file_offset + 12, bytes)?;
                 (
                     flate2::bufread::ZlibDecoder::new(&packed[..])
                         .take(most)
@@ -162,7 +164,7 @@ impl<'a, S: Sink> Reader<'a, S> {
         };
         if unpacked.is_err() || (data.len() as u64) < length {
             return Err(if is_short {
-                super::cut_off()
+                super::truncated()
             } else {
                 damaged("a compressed cluster can't be unpacked")
             });
@@ -172,12 +174,12 @@ impl<'a, S: Sink> Reader<'a, S> {
     }
 }
 
-impl Piece {
-    fn is_followed_by(&self, next: &Piece) -> bool {
+impl ImageExtent {
+    fn is_followed_by(&self, next: &ImageExtent) -> bool {
         let length = u64::from(self.length);
-        (self.stored, next.stored) == (Stored::Plain, Stored::Plain)
+        (self.encoding, next.encoding) == (ExtentEncoding::Plain, ExtentEncoding::Plain)
             && length < COPY_PIECE_BYTES
-            && (self.place + length, self.offset + length) == (next.place, next.offset)
+            && (self.file_offset + length, self.offset + length) == (next.file_offset, next.offset)
     }
 }
 

@@ -68,7 +68,7 @@ fn increment(changes: &[(usize, usize, u8)], layout: fn(u64) -> Layout) -> (Vec<
 
 fn restored(file: Vec<u8>, size: usize) -> Result<(Vec<u8>, Option<Lineage>), Failure> {
     let image = Image::of_format(Input::pipe(std::io::Cursor::new(file)), Format::Qcow2)?;
-    let lineage = image.header().and_then(Header::shown);
+    let lineage = image.header().and_then(Header::source_snapshot);
     let mut disk = vec![OLD; size];
     image.read(&mut disk)?;
     Ok((disk, lineage))

@@ -2,8 +2,8 @@
 //! Format 5.0". Numbers are little-endian; sizes and offsets are in sectors.
 
 use super::input::needs_file;
-use super::read::{Piece, Reader, Stored, in_order};
-use super::{Input, Sink, cut_off, damaged, field, names_other_files, unsupported};
+use super::read::{ExtentEncoding, ImageExtent, Reader, in_order};
+use super::{Input, Sink, damaged, field, names_other_files, truncated, unsupported};
 use crate::Failure;
 use crate::limits::{IMAGE_TABLE_BYTES_MAX, IMAGE_TEXT_BYTES_MAX};
 
@@ -45,7 +45,7 @@ impl Vmdk {
             // The footer lies between the footer marker and the end-of-stream marker.
             header = input.read(length.saturating_sub(1024), 1024)?;
             if !header.starts_with(MAGIC) || header[512..528] != [0; 16] {
-                return Err(cut_off());
+                return Err(truncated());
             }
         }
         let vmdk = Vmdk {
@@ -75,26 +75,26 @@ impl Vmdk {
 
     pub(super) fn read_data(&self, reader: &mut Reader<'_, impl Sink>) -> Result<(), Failure> {
         let stored = if self.flags & STREAM == 0 {
-            Stored::Plain
+            ExtentEncoding::Plain
         } else {
-            Stored::Grain
+            ExtentEncoding::Grain
         };
         let directory = reader.table(self.directory, self.directory_bytes())?;
         let tables = self
-            .places(&directory)
+            .allocated_entries(&directory)
             .map(|(index, place)| (place, index * self.table_span()));
         for (place, first) in in_order(tables.collect())? {
             let table = reader.table(place, self.grains_per_table * 4)?;
             let grains = self
-                .places(&table)
+                .allocated_entries(&table)
                 .map(|(index, place)| (first + index * self.grain_bytes, place));
             for (offset, place) in grains.filter(|(offset, _)| *offset < self.size_bytes) {
                 let length = self.grain_bytes.min(self.size_bytes - offset) as u32;
-                reader.add(Piece {
-                    place,
+                reader.add(ImageExtent {
+                    file_offset: place,
                     offset,
                     length,
-                    stored,
+                    encoding: stored,
                 })?;
             }
         }
@@ -102,7 +102,7 @@ impl Vmdk {
     }
 
     /// Iterates over the allocated entries of a grain directory or grain table, as `(index, file offset)`.
-    fn places(&self, table: &[u8]) -> impl Iterator<Item = (u64, u64)> {
+    fn allocated_entries(&self, table: &[u8]) -> impl Iterator<Item = (u64, u64)> {
         let least = if self.flags & ZERO_GRAINS == 0 { 1 } else { 2 };
         let sectors = (0..).zip(
             table

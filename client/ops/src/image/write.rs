@@ -19,7 +19,7 @@ pub(crate) struct Backing {
 }
 
 /// Index of the first cluster of each section of a qcow2 file. The refcount table starts at cluster 1.
-struct Places {
+struct SectionOffsets {
     refcounts: u64,
     l1: u64,
     l2: u64,
@@ -37,7 +37,7 @@ pub(crate) fn write_tables(
 ) -> io::Result<()> {
     let bits = layout.cluster_bits;
     let tables = l2_tables(layout);
-    let places = Places::of(layout, tables.len() as u64);
+    let places = SectionOffsets::of(layout, tables.len() as u64);
     let mut put = |mut bytes: Vec<u8>| {
         bytes.resize(bytes.len().next_multiple_of(1 << bits), 0);
         out.write_all(&bytes)
@@ -80,12 +80,12 @@ pub(crate) fn write_tables(
 
 /// Returns the size in bytes of the qcow2 file for `layout`.
 pub(crate) fn qcow2_bytes(layout: &Layout) -> u64 {
-    Places::of(layout, l2_tables(layout).len() as u64).end << layout.cluster_bits
+    SectionOffsets::of(layout, l2_tables(layout).len() as u64).end << layout.cluster_bits
 }
 
 /// Stores `digest` and a timestamp in the `Lineage` header extension of a finished file. This is a separate step
 /// because the digest is known only after all data is written.
-pub(crate) fn seal(file: &File, lineage: Lineage, digest: Digest) -> io::Result<()> {
+pub(crate) fn write_digest(file: &File, lineage: Lineage, digest: Digest) -> io::Result<()> {
     // Use a time in the past, so that any later write changes the mtime even on file systems with coarse timestamps.
     let stamp_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(2) & !1;
     let lineage = Lineage {
@@ -110,8 +110,8 @@ fn l2_tables(layout: &Layout) -> Vec<u64> {
     tables
 }
 
-impl Places {
-    fn of(layout: &Layout, tables: u64) -> Places {
+impl SectionOffsets {
+    fn of(layout: &Layout, tables: u64) -> SectionOffsets {
         let clusters = |bytes: u64| bytes.div_ceil(1 << layout.cluster_bits);
         let mut blocks = 1;
         let data_clusters = clusters(layout.data_bytes());
@@ -123,7 +123,7 @@ impl Places {
             let data = l2 + tables;
             let end = l2 + tables + data_clusters;
             if clusters(end * 2) == blocks {
-                return Places {
+                return SectionOffsets {
                     refcounts,
                     l1,
                     l2,
@@ -136,7 +136,7 @@ impl Places {
     }
 }
 
-fn header(layout: &Layout, places: &Places, lineage: Option<Lineage>, backing: Option<&Backing>) -> Vec<u8> {
+fn header(layout: &Layout, places: &SectionOffsets, lineage: Option<Lineage>, backing: Option<&Backing>) -> Vec<u8> {
     let mut extensions = Vec::new();
     let mut extend = |kind, body: &[u8]| {
         extensions.put_u32(kind);

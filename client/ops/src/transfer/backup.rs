@@ -1,10 +1,10 @@
 //! Implements `cairn backup export`, which writes a backup from its backup store to an image file, without a cluster.
 
 use bytes::Bytes;
-use cairn_offsite::{Ranges, Reader};
+use cairn_backup::{Ranges, Reader};
 use tokio::runtime::Handle;
 
-use super::export::{Data, Export, Exported, format_of, unwritable, write_qcow2, write_sparse, write_stream};
+use super::export::{DiskSource, Export, ExportResult, format_of, unwritable, write_qcow2, write_sparse, write_stream};
 use super::in_thread;
 use super::target::Target;
 use crate::image::{self, Content, Format, Layout};
@@ -16,7 +16,11 @@ use crate::{Failure, Meter, Observer};
 /// # Errors
 /// The backup can't be read, or the file exists or can't be written. In that case no file has changed, but a block
 /// device may be partly overwritten.
-pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) -> Result<(Exported, Ranges), Failure> {
+pub async fn export(
+    mut reader: Reader,
+    args: &Export,
+    observer: &dyn Observer,
+) -> Result<(ExportResult, Ranges), Failure> {
     let format = format_of(args)?;
     if ![Format::Raw, Format::Qcow2].contains(&format) {
         return Err(Failure::usage("a backup is exported as qcow2 or raw").hint("`qemu-img convert` makes the others."));
@@ -31,7 +35,7 @@ pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) 
     } else {
         image::qcow2_bytes(&layout)
     })?;
-    let done = Exported {
+    let done = ExportResult {
         file: args.output.display().to_string(),
         format: format.name(),
         size_bytes: layout.size_bytes,
@@ -42,7 +46,7 @@ pub async fn export(mut reader: Reader, args: &Export, observer: &dyn Observer) 
     let file = target.file.try_clone().map_err(unwritable)?;
     let is_file = target.is_file();
     let meter = observer.progress(&args.source, Some(done.data_bytes));
-    let mut data = Stored {
+    let mut data = BackupSource {
         reader,
         meter,
         runtime: Handle::current(),
@@ -77,16 +81,20 @@ async fn layout_of(reader: &mut Reader) -> Result<Layout, Failure> {
     Ok(layout)
 }
 
-struct Stored {
+struct BackupSource {
     reader: Reader,
     meter: Meter,
     runtime: Handle,
 }
 
-impl Data for &mut Stored {
+impl DiskSource for &mut BackupSource {
     /// Reads the backup one `BACKUP_WINDOW_BYTES` window at a time, holes included, because each read costs requests to
     /// the backup store.
-    fn pour(self, layout: &Layout, mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
+    fn read_data(
+        self,
+        layout: &Layout,
+        mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let window = |offset| offset / BACKUP_WINDOW_BYTES;
         let pieces = layout.data().flat_map(|run| {
             let starts = (window(run.start)..=window(run.end - 1)).map(|index| index * BACKUP_WINDOW_BYTES);
@@ -108,7 +116,7 @@ impl Data for &mut Stored {
                 )?;
                 done += piece.end - piece.start;
             }
-            self.meter.reach(done);
+            self.meter.set_position(done);
         }
         Ok(())
     }

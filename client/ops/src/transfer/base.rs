@@ -4,41 +4,41 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cairn_wire::file_lock::Usage;
+use cairn_wire::file_lock::LockMode;
 
-use super::file::{Locked, is_same};
+use super::file::{LockedFile, is_same};
 use super::target::directory;
 use super::{Session, Source, in_thread};
-use crate::image::{Backing, Digest, Format, Header, Image, Layout, Lineage, Packing, Sink, SnapshotId};
+use crate::image::{Backing, Compression, Digest, Format, Header, Image, Layout, Lineage, Sink, SnapshotId};
 use crate::limits::{CHAIN_FILES_MAX, QCOW2_BACKING_BYTES_MAX};
-use crate::{Failure, Kind, Meter, Ops};
+use crate::{Failure, FailureKind, Meter, Ops};
 
 /// The base image of an incremental export (`--base`), with those of its backing files that exist on this host.
 #[derive(Clone)]
-pub(super) struct Base {
+pub(super) struct BaseImage {
     ops: Ops,
     pub(super) backing: Backing,
     /// The files of the backing chain with their formats, newest first.
     files: Vec<(PathBuf, Format)>,
     is_complete: bool,
     /// The export metadata in the newest file's header, if it names the `--since` snapshot.
-    shown: Option<Lineage>,
+    lineage: Option<Lineage>,
     /// Whether the newest file of the chain is unmodified since its export.
     is_as_exported: bool,
 }
 
-/// The checksums of the base image that [`Base::check`] has determined; `None` where unknown.
+/// The checksums of the base image that [`BaseImage::check`] has determined; `None` where unknown.
 #[derive(Default)]
 pub(super) struct Digests {
     /// Checksum of the whole disk in the base image.
-    pub(super) whole: Option<Digest>,
+    pub(super) full: Option<Digest>,
     /// Checksum of the parts of the base disk that the incremental image does not overwrite.
-    pub(super) kept: Option<Digest>,
+    pub(super) unchanged: Option<Digest>,
 }
 
-impl Base {
+impl BaseImage {
     /// Opens the base image `name`, a path relative to the directory of `output`, and follows its backing chain.
-    pub(super) fn open(ops: &Ops, name: &str, output: &Path, since: SnapshotId) -> Result<Base, Failure> {
+    pub(super) fn open(ops: &Ops, name: &str, output: &Path, since: SnapshotId) -> Result<BaseImage, Failure> {
         let backing = backing_of(name)?;
         let mut next = Some((directory(output).join(name), backing.format));
         let mut files = Vec::new();
@@ -56,28 +56,28 @@ impl Base {
             let header = image.header();
             is_complete = !header.is_some_and(|header| header.has_backing);
             next = (header.and_then(|it| it.backing.as_ref())).map(|it| (directory(&path).join(&it.name), it.format));
-            let shown = header.and_then(Header::shown);
+            let shown = header.and_then(Header::source_snapshot);
             newest.get_or_insert((shown, shown.is_some_and(|it| file.is_as_exported(&it))));
             files.push((path, format));
         }
         let (shown, is_as_exported) = newest.unwrap_or_default();
         match files.first() {
             None if Path::new(name).exists() => {
-                let words = format!(
+                let message = format!(
                     "tools would not find the base at {}",
                     directory(output).join(name).display()
                 );
-                Err(Failure::usage(words).hint("Write --base relative to the directory of the increment."))
+                Err(Failure::usage(message).hint("Write --base relative to the directory of the increment."))
             }
             Some((path, _)) if shown.is_some_and(|it| it.snapshot != since) && (is_as_exported || !is_complete) => Err(
                 wrong_base(format!("{} has another snapshot than --since names", path.display())),
             ),
-            _ => Ok(Base {
+            _ => Ok(BaseImage {
                 ops: ops.clone(),
                 backing,
                 files,
                 is_complete,
-                shown: shown.filter(|it| it.snapshot == since),
+                lineage: shown.filter(|it| it.snapshot == since),
                 is_as_exported,
             }),
         }
@@ -89,38 +89,38 @@ impl Base {
     /// compares the whole disk.
     pub(super) async fn check(&self, session: &Session, source: &Source, layout: &Layout) -> Result<Digests, Failure> {
         let name = &self.backing.name;
-        let shown = self.shown;
+        let shown = self.lineage;
         let noted = shown.and_then(|it| it.digest);
         if !self.is_complete {
             if shown.is_none() {
                 let format = self.backing.format.name();
-                session.ops.say(format_args!(
+                session.ops.notify(format_args!(
                     "cairn: the base {name} is not all here, so it is not checked: it must be the {format} file of that snapshot"
                 ));
             }
             return Ok(Digests {
-                whole: noted,
-                kept: None,
+                full: noted,
+                unchanged: None,
             });
         }
         let replaced = Vec::from_iter(layout.covered().chain(std::iter::once(layout.size_bytes..u64::MAX)));
         let base = self.clone();
         let ranges = replaced.clone();
         let read = in_thread(move || {
-            let whole = noted
+            let full = noted
                 .filter(|_| base.is_as_exported)
                 .map_or_else(|| base.digest(Vec::from_iter(std::iter::once(0..u64::MAX))), Ok)?;
-            Ok((whole, whole - base.digest(ranges)?))
+            Ok((full, full - base.digest(ranges)?))
         });
-        let (whole, kept) = read.await?;
-        if noted != Some(whole) && source.digest(session, &replaced).await? != kept {
+        let (full, kept) = read.await?;
+        if noted != Some(full) && source.digest(session, &replaced).await? != kept {
             return Err(wrong_base(format!(
                 "{name} differs from the snapshot that --since names"
             )));
         }
         Ok(Digests {
-            whole: Some(whole),
-            kept: Some(kept),
+            full: Some(full),
+            unchanged: Some(kept),
         })
     }
 
@@ -130,11 +130,11 @@ impl Base {
         for (path, format) in &self.files {
             let (image, file) = open(path, *format)?;
             // Past its end a file reads as zeroes, regardless of its backing file.
-            wanted = without(wanted.into_iter(), std::slice::from_ref(&(image.size_bytes..u64::MAX)));
+            wanted = subtract_ranges(wanted.into_iter(), std::slice::from_ref(&(image.size_bytes..u64::MAX)));
             if wanted.is_empty() {
                 break;
             }
-            let mut sink = Digesting {
+            let mut sink = DigestSink {
                 wanted: &wanted,
                 seen: Vec::new(),
                 digest: &mut digest,
@@ -145,7 +145,7 @@ impl Base {
             let mut seen = std::mem::take(&mut sink.seen);
             drop(sink);
             seen.sort_unstable_by_key(|range| range.start);
-            wanted = without(wanted.into_iter(), &seen);
+            wanted = subtract_ranges(wanted.into_iter(), &seen);
         }
         Ok(digest)
     }
@@ -164,7 +164,7 @@ fn backing_of(name: &str) -> Result<Backing, Failure> {
         return Err(Failure::usage(format!(
             "give --base a name of 1 to {QCOW2_BACKING_BYTES_MAX} bytes"
         )));
-    } else if format == Format::Ova || Packing::of_name(Path::new(&name)).is_some() {
+    } else if format == Format::Ova || Compression::of_name(Path::new(&name)).is_some() {
         return Err(
             Failure::usage("QEMU can't use an archive or a compressed file as a base")
                 .hint("Give --base the name that the file has when it is unpacked."),
@@ -173,27 +173,31 @@ fn backing_of(name: &str) -> Result<Backing, Failure> {
     Ok(Backing { name, format })
 }
 
-fn open(path: &Path, format: Format) -> Result<(Image, Locked), Failure> {
-    let file = Locked::open(path, Usage::Read)?;
+fn open(path: &Path, format: Format) -> Result<(Image, LockedFile), Failure> {
+    let file = LockedFile::open(path, LockMode::Read)?;
     let image = Image::of_format(file.input()?, format).map_err(|failure| of_file(path, failure))?;
     Ok((image, file))
 }
 
 fn of_file(path: &Path, failure: Failure) -> Failure {
-    Failure::new(failure.kind, format!("the base {}: {}", path.display(), failure.what))
-        .hint("The name of a raw base must end in .raw. If the file is damaged, export a full one.")
+    Failure::new(
+        failure.kind,
+        format!("the base {}: {}", path.display(), failure.message),
+    )
+    .hint("The name of a raw base must end in .raw. If the file is damaged, export a full one.")
 }
 
-fn wrong_base(words: String) -> Failure {
-    Failure::new(Kind::Refused, words).hint("Name the file that was exported from that snapshot, or export a full one.")
+fn wrong_base(message: String) -> Failure {
+    Failure::new(FailureKind::Refused, message)
+        .hint("Name the file that was exported from that snapshot, or export a full one.")
 }
 
 /// Subtracts `gaps` from `ranges`. Both lists must be sorted and free of overlaps.
-pub(super) fn without(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn subtract_ranges(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut left = Vec::new();
     for range in ranges {
         let mut at = range.start;
-        for gap in within(gaps, range.clone()).chain(std::iter::once(range.end..range.end)) {
+        for gap in intersect_ranges(gaps, range.clone()).chain(std::iter::once(range.end..range.end)) {
             left.extend((at < gap.start).then_some(at..gap.start));
             at = gap.end;
         }
@@ -202,12 +206,12 @@ pub(super) fn without(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u6
 }
 
 /// Returns the intersection of the sorted `ranges` with `bounds`.
-fn within(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn intersect_ranges(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let ranges = ranges[ranges.partition_point(|it| it.end <= bounds.start)..].iter();
     ranges.map_while(move |it| (it.start < bounds.end).then(|| it.start.max(bounds.start)..it.end.min(bounds.end)))
 }
 
-struct Digesting<'a> {
+struct DigestSink<'a> {
     wanted: &'a [Range<u64>],
     /// Ranges that the current file defines itself, and that therefore hide its backing file.
     seen: Vec<Range<u64>>,
@@ -215,9 +219,9 @@ struct Digesting<'a> {
     meter: Meter,
 }
 
-impl Sink for Digesting<'_> {
+impl Sink for DigestSink<'_> {
     fn data(&mut self, offset: u64, data: Bytes) -> Result<(), Failure> {
-        for part in within(self.wanted, offset..offset + data.len() as u64) {
+        for part in intersect_ranges(self.wanted, offset..offset + data.len() as u64) {
             *self.digest += Digest::of(
                 part.start,
                 &data[(part.start - offset) as usize..(part.end - offset) as usize],
@@ -235,11 +239,11 @@ impl Sink for Digesting<'_> {
     }
 
     fn wants(&self, bytes: Range<u64>) -> bool {
-        within(self.wanted, bytes).next().is_some()
+        intersect_ranges(self.wanted, bytes).next().is_some()
     }
 
-    fn reached(&mut self, position: u64) {
-        self.meter.reach(position);
+    fn report_position(&mut self, position: u64) {
+        self.meter.set_position(position);
     }
 }
 
@@ -249,7 +253,7 @@ mod tests {
 
     #[test]
     fn gaps_cut_ranges() {
-        let left = without([0..10, 20..30, 40..50].into_iter(), &[0..2, 5..6, 8..25, 40..60]);
+        let left = subtract_ranges([0..10, 20..30, 40..50].into_iter(), &[0..2, 5..6, 8..25, 40..60]);
         assert_eq!(left, [2..5, 6..8, 25..30]);
     }
 }

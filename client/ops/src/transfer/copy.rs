@@ -20,8 +20,8 @@ use super::{Disk, Leftover, Session, Source, Writer, in_thread};
 use crate::copy::CopyJob;
 use crate::image::{Layout, Sink as _};
 use crate::limits::{COPY_STAGE_BYTES_MIN, COPY_STAGES_MAX};
-use crate::volumes::{label_of, look_up, look_up_if_there, update};
-use crate::{Failure, Kind};
+use crate::volumes::{label_of, look_up, look_up_optional, update};
+use crate::{Failure, FailureKind};
 
 const SUFFIX: &str = ".copying";
 /// Label of the partial volume that identifies the source's content; see [`state_of`].
@@ -42,11 +42,11 @@ pub(crate) async fn run(
 ) -> Result<(admin::Volume, u64), Failure> {
     let target = args.target.clone();
     if target.len() > VOLUME_NAME_BYTES_MAX {
-        let words = format!("a volume's name has at most {VOLUME_NAME_BYTES_MAX} bytes");
-        return Err(Failure::usage(words));
+        let message = format!("a volume's name has at most {VOLUME_NAME_BYTES_MAX} bytes");
+        return Err(Failure::usage(message));
     }
     request.name = format!("{target:.*}{SUFFIX}", VOLUME_NAME_BYTES_MAX - SUFFIX.len());
-    let (source, partial, done) = match look_up_if_there(&session.ops.meta, "copy", &request.name).await? {
+    let (source, partial, done) = match look_up_optional(&session.ops.meta, "copy", &request.name).await? {
         Some(_) => resume(session, &args.source, snapshot, &request).await?,
         None => begin(session, args, snapshot, request).await?,
     };
@@ -55,12 +55,12 @@ pub(crate) async fn run(
     if (held.id, held.guest_turn) != (partial.id, partial.guest_turn + 1) {
         return Err(session.in_use(&partial.name, "a client that came just now"));
     }
-    note(session, &held, TURN_LABEL, held.guest_turn).await?;
+    set_label(session, &held, TURN_LABEL, held.guest_turn).await?;
     let filled = fill(session, &source, (&disk, &held), done).await;
     let written = match (filled, check_undisturbed(session, &source, &held).await) {
         (Ok(written), Ok(())) => written,
         // If a guest has taken one of the volumes, that is the root cause of the other failure.
-        (_, Err(failure)) if failure.kind == Kind::Refused => return Err(failure),
+        (_, Err(failure)) if failure.kind == FailureKind::Refused => return Err(failure),
         (Err(failure), _) | (_, Err(failure)) => return Err(failure),
     };
     let rename = admin::UpdateVolumeRequest {
@@ -89,7 +89,7 @@ async fn begin(
     // The source may have grown before it was attached.
     request.size_bytes = args.size.map_or(source.size_bytes(), |size| size.0);
     let partial = session.create(request).await?;
-    note(session, &partial, SOURCE_LABEL, state_of(snapshot, source.held())).await?;
+    set_label(session, &partial, SOURCE_LABEL, state_of(snapshot, source.held())).await?;
     Ok((source, partial, 0))
 }
 
@@ -106,8 +106,8 @@ async fn resume(
         None => Some(session.look_up_free(name, hint).await?),
     };
     let refusal = |why: &str| {
-        let words = format!("can't resume the copy in volume `{}`: {why}", partial.name);
-        Failure::new(Kind::Exists, words).hint(format!(
+        let message = format!("can't resume the copy in volume `{}`: {why}", partial.name);
+        Failure::new(FailureKind::Exists, message).hint(format!(
             "To begin anew, delete it first: `cairn volume delete {} --now`.",
             partial.name
         ))
@@ -124,8 +124,8 @@ async fn resume(
         session.leftover = Leftover::Nothing;
         return Err(refusal("somebody has just used the source"));
     }
-    note(session, &partial, SOURCE_LABEL, state).await?;
-    session.ops.say(format!("resuming the copy at {}", ByteSize(done)));
+    set_label(session, &partial, SOURCE_LABEL, state).await?;
+    session.ops.notify(format!("resuming the copy at {}", ByteSize(done)));
     Ok((source, partial, done))
 }
 
@@ -162,7 +162,7 @@ fn progress_of(
     }
 }
 
-async fn note(session: &Session, partial: &admin::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
+async fn set_label(session: &Session, partial: &admin::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
     let key = key.to_string();
     let value = value.to_string();
     let request = admin::UpdateVolumeRequest {
@@ -194,7 +194,7 @@ async fn fill(
         let copied = in_thread(move || {
             from.read_ranges(stage.into_iter(), |offset, data| {
                 read += data.len() as u64;
-                meter.reach(read);
+                meter.set_position(read);
                 writer.data(offset, data)
             })?;
             Ok((meter, read, written + writer.finish()?.data_bytes))
@@ -202,7 +202,7 @@ async fn fill(
         (meter, read, written) = copied.await?;
         check_undisturbed(session, source, held).await?;
         session.leftover = Leftover::Resumable(held.name.clone());
-        note(session, held, DONE_LABEL, end).await?;
+        set_label(session, held, DONE_LABEL, end).await?;
     }
     Ok(written)
 }
@@ -215,8 +215,11 @@ async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin:
         return Err(session.in_use(&held.name, "a client that came during the copy"));
     }
     let checked = source.check_unchanged(session).await;
-    if checked.as_ref().is_err_and(|failure| failure.kind == Kind::Refused) {
-        session.leftover = Leftover::Useless(Box::new(now));
+    if checked
+        .as_ref()
+        .is_err_and(|failure| failure.kind == FailureKind::Refused)
+    {
+        session.leftover = Leftover::Incomplete(Box::new(now));
     }
     checked
 }

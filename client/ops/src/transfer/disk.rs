@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::image::{Content, Digest, Layout, Sink, split_zeroes};
 use crate::limits::{COPY_IO_BOUND, COPY_PIECE_BYTES, COPY_PIECES_MAX};
-use crate::{Failure, Kind, Meter, Ops};
+use crate::{Failure, FailureKind, Meter, Ops};
 
 type Pending<T> = JoinHandle<Result<T, Failure>>;
 
@@ -35,30 +35,30 @@ impl Disk {
 
     /// Forces the volume to be attached, by issuing a small `block_status` request.
     pub(super) async fn touch(&self) -> Result<(), Failure> {
-        self.bounded(self.volume.block_status(0, SECTOR_BYTES as u64))
+        self.with_timeout(self.volume.block_status(0, SECTOR_BYTES as u64))
             .await
             .map(drop)
     }
 
     /// Awaits `operation` with the timeout `COPY_IO_BOUND`. Volume I/O otherwise waits forever while too few replicas
     /// respond.
-    pub(super) async fn bounded<T>(
+    pub(super) async fn with_timeout<T>(
         &self,
         operation: impl Future<Output = Result<T, VolumeError>>,
     ) -> Result<T, Failure> {
         let name = self.volume.name();
         let result = tokio::time::timeout(COPY_IO_BOUND, operation).await.map_err(|_| {
             Failure::new(
-                Kind::Unreachable,
+                FailureKind::Unreachable,
                 format!("volume `{name}` has not answered for {COPY_IO_BOUND:?}"),
             )
             .hint("`cairn status` shows who is missing.")
         })?;
         result.map_err(|error| {
             let kind = if matches!(error, VolumeError::Gone(_)) {
-                Kind::Refused
+                FailureKind::Refused
             } else {
-                Kind::Failed
+                FailureKind::Failed
             };
             Failure::new(kind, format!("volume `{name}`: {error}"))
         })
@@ -75,7 +75,7 @@ impl Disk {
         let mut done = 0;
         self.read_ranges(layout.data(), |offset, data| {
             done += data.len() as u64;
-            meter.reach(done);
+            meter.set_position(done);
             take(offset, data)
         })
     }
@@ -107,7 +107,7 @@ impl Disk {
         operation: impl Future<Output = Result<T, VolumeError>> + Send + 'static,
     ) -> Pending<T> {
         let disk = self.clone();
-        self.runtime.spawn(async move { disk.bounded(operation).await })
+        self.runtime.spawn(async move { disk.with_timeout(operation).await })
     }
 
     fn wait<T>(&self, pending: Pending<T>) -> Result<T, Failure> {
@@ -127,12 +127,12 @@ pub(crate) struct Writer {
     pending: VecDeque<Pending<Digest>>,
     /// A range of zeroes being accumulated into a single `write_zeroes` request.
     zeroes: Range<u64>,
-    written: Written,
+    written: WriteTotals,
 }
 
 /// Totals of the writes that a [`Writer`] has made.
 #[derive(Default)]
-pub(crate) struct Written {
+pub(crate) struct WriteTotals {
     pub(crate) data_bytes: u64,
     /// The amount by which the writes have changed the disk's additive checksum.
     pub(crate) change: Digest,
@@ -146,12 +146,12 @@ impl Writer {
             meter,
             pending: VecDeque::new(),
             zeroes: 0..0,
-            written: Written::default(),
+            written: WriteTotals::default(),
         }
     }
 
     /// Waits until all writes are durable.
-    pub(crate) fn finish(mut self) -> Result<Written, Failure> {
+    pub(crate) fn finish(mut self) -> Result<WriteTotals, Failure> {
         self.send_zeroes()?;
         self.wait_for_all_but(0)?;
         Ok(self.written)
@@ -229,9 +229,9 @@ impl Sink for Writer {
         Ok(())
     }
 
-    fn reached(&mut self, position: u64) {
+    fn report_position(&mut self, position: u64) {
         if let Some(meter) = &mut self.meter {
-            meter.reach(position);
+            meter.set_position(position);
         }
     }
 }

@@ -10,15 +10,15 @@ use cairn_api::MetaClient;
 use cairn_proto::ids::ClientId;
 use serde::Serialize;
 
-use super::base::{Base, Digests};
+use super::base::{BaseImage, Digests};
 use super::target::Target;
 pub use super::target::is_stdout;
 use super::{Disk, Session, Source, in_thread};
-use crate::image::{self, Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId};
+use crate::image::{self, Backing, Compression, Content, Digest, Format, Layout, Lineage, SnapshotId};
 use crate::limits::COPY_PIECE_BYTES;
 use crate::snapshots::SnapshotName;
 use crate::volumes::look_up;
-use crate::{Failure, Kind, Ops, snapshots};
+use crate::{Failure, FailureKind, Ops, snapshots};
 
 /// Parameters of a volume export.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct Export {
 
 /// The result of an export.
 #[derive(Serialize, Clone, Debug)]
-pub struct Exported {
+pub struct ExportResult {
     /// Path of the file that was written.
     pub file: String,
     /// Name of the image format, such as `qcow2`.
@@ -74,7 +74,7 @@ pub async fn run(
     ops: &Ops,
     args: &Export,
     convert: impl AsyncFnOnce(Conversion) -> Result<(), Failure>,
-) -> Result<Exported, Failure> {
+) -> Result<ExportResult, Failure> {
     let format = format_of(args)?;
     if args.since.is_some() && (format != Format::Qcow2 || !args.source.contains('@')) {
         return Err(Failure::usage("an increment is a qcow2 file of a snapshot")
@@ -89,7 +89,7 @@ pub async fn run(
         .await
         .is_ok_and(|it| it.key.is_some())
     {
-        ops.say(format_args!(
+        ops.notify(format_args!(
             "cairn: volume `{volume}` is encrypted, but its export is plaintext"
         ));
     }
@@ -105,7 +105,7 @@ pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
         .or(named)
         .or(is_stdout(&args.output).then_some(Format::Qcow2))
     {
-        _ if Packing::of_name(&args.output).is_some() => {
+        _ if Compression::of_name(&args.output).is_some() => {
             Err(Failure::usage("an export is not compressed").hint("Say -o - and add a pipe to the compressor."))
         }
         Some(Format::Ova) => Err(
@@ -128,14 +128,14 @@ async fn export(
     args: &Export,
     format: Format,
     convert: impl AsyncFnOnce(Conversion) -> Result<(), Failure>,
-) -> Result<Exported, Failure> {
+) -> Result<ExportResult, Failure> {
     let lineage = lineage_of(&session.ops.meta, args).await?;
     let since = lineage.and_then(|lineage| lineage.since);
     let base = args
         .base
         .as_ref()
         .zip(since)
-        .map(|(base, since)| Base::open(&session.ops, base, &args.output, since));
+        .map(|(base, since)| BaseImage::open(&session.ops, base, &args.output, since));
     let base = base.transpose()?;
     let path = args.output.clone();
     let force = args.force;
@@ -144,19 +144,21 @@ async fn export(
     let layout = match &args.since {
         Some(since) => {
             source
-                .list_changes(&SnapshotName::beside(&args.source, since)?.name)
+                .list_changes(&SnapshotName::parse_sibling(&args.source, since)?.name)
                 .await?
         }
         None => source.list_data(session, source.size_bytes()).await?,
     };
     if lineage_of(&session.ops.meta, args).await? != lineage {
-        return Err(Failure::new(Kind::Refused, "a snapshot was replaced during the export").hint("Export it again."));
+        return Err(
+            Failure::new(FailureKind::Refused, "a snapshot was replaced during the export").hint("Export it again."),
+        );
     }
     let digests = match &base {
         Some(base) => base.check(session, &source, &layout).await?,
         None => Digests {
-            whole: None,
-            kept: Some(Digest::default()),
+            full: None,
+            unchanged: Some(Digest::default()),
         },
     };
     let disk = source.disk.clone();
@@ -171,18 +173,18 @@ async fn export(
     let written = match (format, target.is_file()) {
         (Format::Qcow2, is_file) => {
             let lineage = lineage.map(|it| Lineage {
-                since_digest: digests.whole,
+                since_digest: digests.full,
                 ..it
             });
             let backing = base.map(|base| base.backing);
-            let kept = digests.kept.filter(|_| is_file);
+            let kept = digests.unchanged.filter(|_| is_file);
             in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file)).await
         }
         (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file)).await,
         (Format::Raw, false) => in_thread(move || write_stream(&disk, &layout, file)).await,
         (_, true) => {
             let file = target.descriptor_path();
-            let client = session.words.clone();
+            let client = session.description.clone();
             convert(Conversion { format, file, client }).await
         }
         (_, false) => {
@@ -198,16 +200,16 @@ async fn export(
     };
     finished.await.map_err(|failure| match is_device {
         true => Failure {
-            what: format!(
+            message: format!(
                 "{}; {} has only a part of the image now",
-                failure.what,
+                failure.message,
                 args.output.display()
             ),
             ..failure
         },
         false => failure,
     })?;
-    Ok(Exported {
+    Ok(ExportResult {
         file: args.output.display().to_string(),
         format: format.name(),
         size_bytes: source.size_bytes(),
@@ -231,7 +233,7 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
     let since = args
         .since
         .as_ref()
-        .map(|since| id(&SnapshotName::beside(&args.source, since)?))
+        .map(|since| id(&SnapshotName::parse_sibling(&args.source, since)?))
         .transpose()?;
     Ok(Some(Lineage {
         snapshot: id(&name)?,
@@ -243,21 +245,21 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
 }
 
 /// A source of disk data for writing an image: a volume or a backup.
-pub(super) trait Data {
+pub(super) trait DiskSource {
     /// Reads the data ranges of `layout` and passes them to `take` in order, with their offsets. Blocks.
-    fn pour(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure>;
+    fn read_data(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure>;
 }
 
-impl Data for &Disk {
-    fn pour(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
+impl DiskSource for &Disk {
+    fn read_data(self, layout: &Layout, take: impl FnMut(u64, Bytes) -> Result<(), Failure>) -> Result<(), Failure> {
         self.read(layout, take)
     }
 }
 
-/// Writes a qcow2 image to `file`. `kept` is the checksum of the data that the backing file contributes; if it and
+/// Writes a qcow2 image to `file`. `unchanged` is the checksum of the data that the backing file contributes; if it and
 /// `lineage` are given, the whole disk's checksum is stored in the header.
 pub(super) fn write_qcow2(
-    disk: impl Data,
+    disk: impl DiskSource,
     layout: &Layout,
     lineage: Option<Lineage>,
     backing: Option<Backing>,
@@ -267,7 +269,7 @@ pub(super) fn write_qcow2(
     let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
     let mut own = Digest::default();
     image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
-    disk.pour(layout, |offset, data| {
+    disk.read_data(layout, |offset, data| {
         own += Digest::of(offset, &data);
         out.write_all(&data).map_err(unwritable)
     })?;
@@ -276,12 +278,12 @@ pub(super) fn write_qcow2(
     let Some((lineage, kept)) = lineage.zip(kept) else {
         return Ok(());
     };
-    image::seal(file, lineage, kept + own).map_err(unwritable)
+    image::write_digest(file, lineage, kept + own).map_err(unwritable)
 }
 
-pub(super) fn write_sparse(disk: impl Data, layout: &Layout, file: &File) -> Result<(), Failure> {
+pub(super) fn write_sparse(disk: impl DiskSource, layout: &Layout, file: &File) -> Result<(), Failure> {
     file.set_len(layout.size_bytes).map_err(unwritable)?;
-    disk.pour(layout, |offset, data| {
+    disk.read_data(layout, |offset, data| {
         let mut runs = image::split_zeroes(offset, &data)
             .into_iter()
             .filter(|(_, _, content)| *content == Content::Data);
@@ -290,10 +292,10 @@ pub(super) fn write_sparse(disk: impl Data, layout: &Layout, file: &File) -> Res
     })
 }
 
-pub(super) fn write_stream(disk: impl Data, layout: &Layout, file: File) -> Result<(), Failure> {
+pub(super) fn write_stream(disk: impl DiskSource, layout: &Layout, file: File) -> Result<(), Failure> {
     let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
     let mut end = 0;
-    disk.pour(layout, |offset, data| {
+    disk.read_data(layout, |offset, data| {
         write_zeroes(&mut out, offset - end)?;
         end = offset + data.len() as u64;
         out.write_all(&data).map_err(unwritable)

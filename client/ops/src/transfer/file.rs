@@ -6,32 +6,32 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use cairn_wire::file_lock::{DeviceLock, Usage};
+use cairn_wire::file_lock::{DeviceLock, LockMode};
 use rustix::fs::OFlags;
 
 use crate::image::{Input, Lineage};
-use crate::{Failure, Kind};
+use crate::{Failure, FailureKind};
 
 /// An open file, block device or pipe, locked against conflicting use by QEMU or Cairn until it is dropped.
-pub(super) struct Locked {
+pub(super) struct LockedFile {
     pub(super) file: File,
     path: PathBuf,
     before: Metadata,
     _lock: Option<DeviceLock>,
     /// For a loop device, its backing file, which is locked too.
-    _below: Option<Box<Locked>>,
+    _below: Option<Box<LockedFile>>,
 }
 
-impl Locked {
+impl LockedFile {
     /// Opens and locks `path`; `-` means standard input. A regular file is always opened read-only, because an export
     /// replaces it rather than writing in place.
-    pub(super) fn open(path: &Path, usage: Usage) -> Result<Locked, Failure> {
-        Locked::open_for(path, usage, None)
+    pub(super) fn open(path: &Path, usage: LockMode) -> Result<LockedFile, Failure> {
+        LockedFile::open_for(path, usage, None)
     }
 
     /// Opens and locks `path`. `above` is the loop device through which this process uses the file, and so does not
     /// count as a conflict.
-    fn open_for(path: &Path, usage: Usage, above: Option<&Path>) -> Result<Locked, Failure> {
+    fn open_for(path: &Path, usage: LockMode, above: Option<&Path>) -> Result<LockedFile, Failure> {
         let is_stdin = path == Path::new("-");
         let named = if is_stdin { Path::new("/proc/self/fd/0") } else { path };
         let unusable = |error: io::Error| match error.kind() {
@@ -43,7 +43,7 @@ impl Locked {
             let exclusive = OFlags::EXCL.bits() as i32;
             options
                 .read(true)
-                .write(usage == Usage::Write)
+                .write(usage == LockMode::Write)
                 .custom_flags(exclusive)
                 .open(named)
         } else if is_stdin {
@@ -54,7 +54,7 @@ impl Locked {
         let file = file.map_err(unusable)?;
         let before = file.metadata().map_err(unusable)?;
         let is_lockable = before.is_file() || before.file_type().is_block_device();
-        let lock = match is_lockable.then(|| DeviceLock::take(&file, usage)) {
+        let lock = match is_lockable.then(|| DeviceLock::try_lock(&file, usage)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(in_use(path, "a VM or another program has locked it"));
             }
@@ -71,10 +71,10 @@ impl Locked {
             .filter(|_| before.file_type().is_block_device())
             .and_then(|device| {
                 let file = backing_file(&device).filter(|file| file.exists())?;
-                Some(Locked::open_for(&file, usage, Some(&device)).map(Box::new))
+                Some(LockedFile::open_for(&file, usage, Some(&device)).map(Box::new))
             });
         let path = path.to_path_buf();
-        Ok(Locked {
+        Ok(LockedFile {
             file,
             path,
             before,
@@ -121,18 +121,18 @@ fn backing_file(device: &Path) -> Option<PathBuf> {
 
 /// Finds a loop device, other than `own`, whose use of `file` conflicts with `usage`. This check is needed because the
 /// kernel takes no lock on a loop device's file.
-fn loop_device_of(file: &Metadata, usage: Usage, own: Option<&Path>) -> Option<String> {
+fn loop_device_of(file: &Metadata, usage: LockMode, own: Option<&Path>) -> Option<String> {
     let devices = fs::read_dir("/sys/block").ok()?.flatten().map(|device| device.path());
     let found = devices
         .filter(|it| it.file_name() != own.and_then(Path::file_name))
         .find(|device| {
-            let conflicts = || usage == Usage::Write || fs::read(device.join("ro")).is_ok_and(|it| it != b"1\n");
+            let conflicts = || usage == LockMode::Write || fs::read(device.join("ro")).is_ok_and(|it| it != b"1\n");
             backing_file(device).is_some_and(|it| is_same(file, &it)) && conflicts()
         });
     Some(found?.file_name()?.to_string_lossy().into_owned())
 }
 
 fn in_use(path: &Path, why: &str) -> Failure {
-    Failure::new(Kind::Refused, format!("{} is in use: {why}", path.display()))
+    Failure::new(FailureKind::Refused, format!("{} is in use: {why}", path.display()))
         .hint("Stop its user first. `fuser -v FILE` and `lsblk` name it.")
 }

@@ -7,20 +7,20 @@ use cairn_api::admin;
 use cairn_api::admin::VolumeSelector;
 use cairn_proto::limits::{SECTOR_BYTES, VOLUME_NAME_BYTES_MAX};
 use cairn_proto::units::ByteSize;
-use cairn_wire::file_lock::Usage;
+use cairn_wire::file_lock::LockMode;
 
-use super::file::Locked;
-use super::increment::{self, Known};
+use super::file::LockedFile;
+use super::increment::{self, ContentIdentity};
 use super::{Leftover, Session, Writer, in_thread};
-use crate::image::{Format, Header, Image, Input, Told, names_other_files};
-use crate::volumes::{look_up, look_up_if_there, name_taken, update};
-use crate::{Failure, Kind, Ops};
+use crate::image::{Format, Header, Image, ImageHints, Input, names_other_files};
+use crate::volumes::{look_up, look_up_optional, name_taken, update};
+use crate::{Failure, FailureKind, Ops};
 
 /// Parameters of an image import.
 #[derive(Clone, Debug)]
 pub struct Import {
     /// The image file and the user's options for it. The file name `-` means standard input.
-    pub image: Told,
+    pub image: ImageHints,
     /// The volume that receives the image's data.
     pub into: Destination,
 }
@@ -28,7 +28,7 @@ pub struct Import {
 /// The target of an import: a new volume or an existing one.
 #[derive(Clone, Debug)]
 pub enum Destination {
-    /// Create a new volume. Its size is [`Told::size`] if given, or else the image's size.
+    /// Create a new volume. Its size is [`ImageHints::size`] if given, or else the image's size.
     New(admin::CreateVolumeRequest),
     /// Apply the file as an incremental image to an existing volume.
     Onto {
@@ -41,7 +41,7 @@ pub enum Destination {
 
 /// The result of an import.
 #[derive(Clone, Debug)]
-pub struct Imported {
+pub struct ImportResult {
     /// The volume's record after the import.
     pub volume: admin::Volume,
     /// The format of the file.
@@ -54,16 +54,16 @@ pub struct Imported {
 ///
 /// # Errors
 /// The file is damaged or in use, the name is taken, or the cluster refuses. Nothing has changed then.
-pub async fn run(ops: &Ops, args: &Import) -> Result<Imported, Failure> {
+pub async fn run(ops: &Ops, args: &Import) -> Result<ImportResult, Failure> {
     if let Destination::New(new) = &args.into
-        && look_up_if_there(&ops.meta, "import", &new.name).await?.is_some()
+        && look_up_optional(&ops.meta, "import", &new.name).await?.is_some()
     {
         return Err(name_taken(&new.name));
     }
-    let file = Locked::open(&args.image.name, Usage::Read)?;
+    let file = LockedFile::open(&args.image.name, LockMode::Read)?;
     let image = open(ops, file.input()?, args)?;
-    for remark in &image.remarks {
-        ops.say(format_args!("cairn: {remark}"));
+    for remark in &image.warnings {
+        ops.notify(format_args!("cairn: {remark}"));
     }
     let format = image.format;
     let imported = Session::run(ops, "import", async |session| match &args.into {
@@ -71,7 +71,7 @@ pub async fn run(ops: &Ops, args: &Import) -> Result<Imported, Failure> {
         Destination::Onto { volume, force } => increment::apply(session, args, *force, volume, &file, image).await,
     });
     let (volume, copied_bytes) = imported.await?;
-    Ok(Imported {
+    Ok(ImportResult {
         volume,
         format,
         copied_bytes,
@@ -80,7 +80,7 @@ pub async fn run(ops: &Ops, args: &Import) -> Result<Imported, Failure> {
 
 pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Failure> {
     let mut meter = ops.meter("checking the file", None);
-    Image::open(input, &args.image, &mut |bytes| meter.reach(bytes))
+    Image::open(input, &args.image, &mut |bytes| meter.set_position(bytes))
 }
 
 /// Returns the size of the volume to create for `image`. Fails if the image depends on a backing file or is larger than
@@ -88,7 +88,7 @@ pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Fail
 fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Failure> {
     if let Some(header) = image.header().filter(|header| header.has_backing) {
         return Err(match header.lineage.and_then(|lineage| lineage.since) {
-            Some(_) => Failure::new(Kind::Refused, "the image is an increment")
+            Some(_) => Failure::new(FailureKind::Refused, "the image is an increment")
                 .hint("Import the full file first, then each increment with --onto VOLUME."),
             None => names_other_files(),
         });
@@ -110,7 +110,7 @@ async fn create(
     session: &mut Session,
     args: &Import,
     new: &admin::CreateVolumeRequest,
-    file: &Locked,
+    file: &LockedFile,
     image: Image,
 ) -> Result<(admin::Volume, u64), Failure> {
     let name = &new.name;
@@ -122,7 +122,7 @@ async fn create(
         ..new.clone()
     };
     let is_backup = image.header().is_some_and(|header| header.lineage.is_some());
-    let shown = image.header().and_then(Header::shown);
+    let shown = image.header().and_then(Header::source_snapshot);
     session.create(request).await?;
     let disk = session.attach(&partial).await?;
     let held = look_up(&session.ops.meta, "import", &partial).await?;
@@ -142,11 +142,11 @@ async fn create(
                 .hint("Get the file again."),
         );
     } else if differing.is_some() {
-        session
-            .ops
-            .say("cairn: the file has changed since its export. Unless increments were merged into it, it is damaged");
+        session.ops.notify(
+            "cairn: the file has changed since its export. Unless increments were merged into it, it is damaged",
+        );
     }
-    let known = Known {
+    let known = ContentIdentity {
         snapshot: shown.filter(|_| differing.is_none()).map(|it| it.snapshot.to_string()),
         digest: Some(written.change),
     };
@@ -160,7 +160,7 @@ async fn create(
         ..finish.clone()
     };
     match update(&session.ops.meta, &partial, named).await {
-        Err(taken) if taken.kind == Kind::Exists => {
+        Err(taken) if taken.kind == FailureKind::Exists => {
             update(&session.ops.meta, &partial, finish).await?;
             session.leftover = Leftover::Nothing;
             Err(taken.hint(format!("The data is complete: `cairn volume rename {partial} NAME`.")))
@@ -207,7 +207,7 @@ fn request(
     let holder = held
         .attachment
         .as_ref()
-        .filter(|holder| holder.address == session.words);
+        .filter(|holder| holder.address == session.description);
     let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that came just now"))?;
     let client_id = holder.client_id.clone();
     Ok(admin::UpdateVolumeRequest {

@@ -9,12 +9,12 @@ use cairn_api::admin;
 use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
 use cairn_proto::units::ByteSize;
 
-use super::file::Locked;
+use super::file::LockedFile;
 use super::import::{Import, begin, finish, open};
 use super::{Leftover, Session, Source, Writer, in_thread};
 use crate::image::{Digest, Image, Lineage, Sink};
 use crate::volumes::{label_of, look_up, update};
-use crate::{Failure, Kind, Meter, snapshots};
+use crate::{Failure, FailureKind, Meter, snapshots};
 
 const SNAPSHOT_LABEL: &str = "cairn/imported";
 const DIGEST_LABEL: &str = "cairn/imported-digest";
@@ -24,18 +24,18 @@ const TURN_LABEL: &str = "cairn/imported-turn";
 
 /// The known identity and checksum of a volume's content, as recorded by the last import.
 #[derive(Clone, Default)]
-pub(super) struct Known {
+pub(super) struct ContentIdentity {
     /// Id of the snapshot whose content the volume equals, if known.
     pub(super) snapshot: Option<String>,
     pub(super) digest: Option<Digest>,
 }
 
-impl Known {
-    fn of(volume: &admin::Volume) -> Known {
+impl ContentIdentity {
+    fn of(volume: &admin::Volume) -> ContentIdentity {
         if label_of(volume, TURN_LABEL) != Some(&volume.guest_turn.to_string()) {
-            return Known::default();
+            return ContentIdentity::default();
         }
-        Known {
+        ContentIdentity {
             snapshot: label_of(volume, SNAPSHOT_LABEL).map(String::from),
             digest: label_of(volume, DIGEST_LABEL).and_then(Digest::parse),
         }
@@ -58,7 +58,7 @@ impl Known {
 
     /// Checks that the increment described by `lineage` applies to this content. Returns `Ok(false)` if it is accepted
     /// only because of `force`.
-    fn admits(&self, lineage: &Lineage, name: &str, force: bool) -> Result<bool, Failure> {
+    fn accepts(&self, lineage: &Lineage, name: &str, force: bool) -> Result<bool, Failure> {
         let compared = self.digest.zip(lineage.since_digest).map(|(has, needs)| has == needs);
         let by_id = self
             .snapshot
@@ -67,7 +67,7 @@ impl Known {
             .map(|(has, needs)| *has == needs.to_string());
         let is_applied = self.snapshot == Some(lineage.snapshot.to_string())
             || (compared == Some(false) && self.digest == lineage.digest);
-        let (words, hint) = match compared.or(by_id) {
+        let (message, hint) = match compared.or(by_id) {
             _ if is_applied => ("has this increment already", "Go on with the next increment."),
             Some(true) => return Ok(true),
             // If the result can be verified by checksum, a forced attempt is safe.
@@ -81,7 +81,7 @@ impl Known {
                 "Begin again with the full file. If you are sure of the volume, say --force.",
             ),
         };
-        Err(Failure::new(Kind::Refused, format!("volume `{name}` {words}")).hint(hint))
+        Err(Failure::new(FailureKind::Refused, format!("volume `{name}` {message}")).hint(hint))
     }
 }
 
@@ -91,19 +91,19 @@ pub(super) async fn apply(
     args: &Import,
     force: bool,
     name: &str,
-    file: &Locked,
+    file: &LockedFile,
     image: Image,
 ) -> Result<(admin::Volume, u64), Failure> {
     let (lineage, is_untouched) = lineage_of(&image)?;
-    if let Some(input) = file.input()?.again() {
+    if let Some(input) = file.input()?.duplicate() {
         let trial = open(&session.ops, input, args)?;
-        let mut nowhere = Nowhere(session.ops.meter("checking the file", trial.length()));
+        let mut nowhere = NullSink(session.ops.meter("checking the file", trial.length()));
         in_thread(move || trial.read(&mut nowhere)).await?;
     }
     let before = look_up_unused(session, name).await?;
-    let mut known = Known::of(&before);
+    let mut known = ContentIdentity::of(&before);
     if known.digest.is_some() || lineage.since_digest.is_none() {
-        known.admits(&lineage, name, force)?;
+        known.accepts(&lineage, name, force)?;
     }
     let first = session.attach(name).await?;
     let held = look_up(&session.ops.meta, "import", name).await?;
@@ -113,7 +113,7 @@ pub(super) async fn apply(
     if known.digest.is_none() && lineage.since_digest.is_some() {
         known.digest = Some(Source::of(&first).digest(session, &[]).await?);
     }
-    let follows = known.admits(&lineage, name, force)?;
+    let follows = known.accepts(&lineage, name, force)?;
     // This rollback snapshot expires only if no import is started with it.
     let undo = snapshots::take_temporary(&session.ops, name, "before-import", Default::default()).await?;
     session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
@@ -157,13 +157,13 @@ pub(super) async fn apply(
     if size_bytes < held.size_bytes {
         let own = ByteSize(size_bytes);
         let kept = ByteSize(held.size_bytes);
-        session.ops.say(format_args!(
+        session.ops.notify(format_args!(
             "cairn: the disk has only {own} now. The volume keeps its {kept}, with zeroes at its end"
         ));
     }
     let mut finish = finish(session, &held)?;
     let snapshot = is_snapshot.then(|| lineage.snapshot.to_string());
-    Known { snapshot, digest }.record(&held, &mut finish);
+    ContentIdentity { snapshot, digest }.record(&held, &mut finish);
     session.leftover = Leftover::Nothing;
     let finished = update(&session.ops.meta, name, finish).await;
     let unknown = |failure: Failure| failure.hint("The volume has all of the increment or nothing: import it again.");
@@ -173,8 +173,8 @@ pub(super) async fn apply(
 /// Returns the export metadata of an incremental image, and whether its header marks it as unmodified. Fails for any
 /// other image.
 fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
-    let is_whole_sectors = image.size_bytes.is_multiple_of(SECTOR_BYTES as u64);
-    let header = image.header().filter(|header| header.has_backing && is_whole_sectors);
+    let is_sector_aligned = image.size_bytes.is_multiple_of(SECTOR_BYTES as u64);
+    let header = image.header().filter(|header| header.has_backing && is_sector_aligned);
     let found = header.and_then(|it| Some((it.lineage.filter(|it| it.since.is_some())?, it.is_untouched)));
     found.ok_or_else(|| {
         Failure::usage("--onto takes only an increment from `cairn volume export --since`")
@@ -195,9 +195,9 @@ async fn look_up_unused(session: &Session, name: &str) -> Result<admin::Volume, 
 }
 
 /// A sink that discards all data and only reports progress. Used to validate an image before importing it.
-struct Nowhere(Meter);
+struct NullSink(Meter);
 
-impl Sink for Nowhere {
+impl Sink for NullSink {
     fn data(&mut self, _: u64, _: Bytes) -> Result<(), Failure> {
         Ok(())
     }
@@ -206,7 +206,7 @@ impl Sink for Nowhere {
         Ok(())
     }
 
-    fn reached(&mut self, position: u64) {
-        self.0.reach(position);
+    fn report_position(&mut self, position: u64) {
+        self.0.set_position(position);
     }
 }

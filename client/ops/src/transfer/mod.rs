@@ -24,10 +24,10 @@ pub(crate) use disk::Disk;
 use disk::Writer;
 use source::Source;
 
-use crate::limits::{GOODBYE_TIMEOUT, IN_USE_TIMEOUT, POLL_INTERVAL};
+use crate::limits::{GUEST_EXIT_TIMEOUT, IN_USE_TIMEOUT, POLL_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::{failed, update};
-use crate::{Failure, Kind, Ops};
+use crate::{Failure, FailureKind, Ops};
 
 /// The state of one data-moving job: a Cairn client that never takes a volume away from a guest, and the cleanup needed
 /// on failure.
@@ -37,7 +37,7 @@ pub(crate) struct Session {
     /// Name of the `cairn volume` subcommand being run, for messages.
     verb: &'static str,
     /// Description of this process, which the metadata servers show as the holder of the volumes that it attaches.
-    words: String,
+    description: String,
     leftover: Leftover,
 }
 
@@ -45,12 +45,12 @@ pub(crate) struct Session {
 enum Leftover {
     Nothing,
     /// An incomplete volume, which the session deletes.
-    Useless(Box<admin::Volume>),
+    Incomplete(Box<admin::Volume>),
     /// The name of an incomplete volume that rerunning the command can complete.
     Resumable(String),
     /// A partial import, which the cluster rolls back. Holds the volume's record at attach time and what was known
     /// about its content.
-    Import(Box<admin::Volume>, increment::Known),
+    Import(Box<admin::Volume>, increment::ContentIdentity),
 }
 
 impl Session {
@@ -60,14 +60,14 @@ impl Session {
         verb: &'static str,
         work: impl AsyncFnOnce(&mut Session) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let words = format!("cairn volume {verb} on {} (process {})", ops.host, std::process::id());
-        let client = Client::start_command(&ops.credential, &words, ops.keys.clone()).await;
-        let client = client.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?;
+        let description = format!("cairn volume {verb} on {} (process {})", ops.host, std::process::id());
+        let client = Client::start_command(&ops.credential, &description, ops.keys.clone()).await;
+        let client = client.map_err(|error| Failure::new(FailureKind::Unreachable, error.to_string()))?;
         let mut session = Session {
             ops: ops.clone(),
             client,
             verb,
-            words,
+            description,
             leftover: Leftover::Nothing,
         };
         let cancellation = ops.observer.cancellation()?;
@@ -82,7 +82,7 @@ impl Session {
                 "Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
             ))),
             (Err(failure), Leftover::Import(held, known)) => Err(failure.add_hint(await_undo(ops, &held, known).await)),
-            (Err(failure), Leftover::Useless(volume)) => {
+            (Err(failure), Leftover::Incomplete(volume)) => {
                 let name = volume.name;
                 let volume = VolumeSelector::id(volume.id);
                 let force = false;
@@ -104,9 +104,9 @@ impl Session {
     /// Creates a volume that is deleted again if the job fails.
     async fn create(&mut self, request: admin::CreateVolumeRequest) -> Result<admin::Volume, Failure> {
         let doing = format!("create volume `{}`", request.name);
-        let answer = self.ops.meta.create_volume(request).await;
-        let volume = answer.map_err(|error| failed(&self.ops.meta, doing, &error))?;
-        self.leftover = Leftover::Useless(Box::new(volume.clone()));
+        let response = self.ops.meta.create_volume(request).await;
+        let volume = response.map_err(|error| failed(&self.ops.meta, doing, &error))?;
+        self.leftover = Leftover::Incomplete(Box::new(volume.clone()));
         Ok(volume)
     }
 
@@ -150,13 +150,13 @@ impl Session {
             let volume = self.look_up_free(name, hint).await?;
             let Some(guest) = &volume.guest else { return Ok(volume) };
             let since = waits_since.get_or_insert_with(|| {
-                self.ops.say(format!(
+                self.ops.notify(format!(
                     "waiting for {} to say goodbye to volume `{name}`",
                     guest.description
                 ));
                 Instant::now()
             });
-            if since.elapsed() > GOODBYE_TIMEOUT {
+            if since.elapsed() > GUEST_EXIT_TIMEOUT {
                 let by = format!("{}, which has not said goodbye", guest.description);
                 return Err(self.in_use(name, &by).hint(hint));
             }
@@ -166,14 +166,14 @@ impl Session {
 
     fn in_use(&self, name: &str, by: &str) -> Failure {
         Failure::new(
-            Kind::Refused,
+            FailureKind::Refused,
             format!("can't {}: volume `{name}` is in use by {by}", self.verb),
         )
     }
 }
 
 /// Waits until the cluster has rolled back a failed import. Returns a message for the user about the volume's state.
-async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::Known) -> String {
+async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::ContentIdentity) -> String {
     let name = &held.name;
     let undone = look_up_settled(ops, "import", name, Obstacle::Import).await;
     let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
@@ -206,9 +206,9 @@ async fn in_thread<T: Send + 'static>(
 impl From<OpenError> for Failure {
     fn from(error: OpenError) -> Failure {
         let kind = match error {
-            OpenError::NotFound(_) => Kind::NotFound,
-            OpenError::Unreachable(_) => Kind::Unreachable,
-            _ => Kind::Refused,
+            OpenError::NotFound(_) => FailureKind::NotFound,
+            OpenError::Unreachable(_) => FailureKind::Unreachable,
+            _ => FailureKind::Refused,
         };
         Failure::new(kind, error.to_string())
     }

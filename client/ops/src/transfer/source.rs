@@ -9,7 +9,7 @@ use cairn_api::admin;
 use cairn_client::volume::api::StatusExtent;
 use cairn_proto::limits::CHUNK_BYTES;
 
-use super::base::without;
+use super::base::subtract_ranges;
 use super::{Disk, Session, in_thread};
 use crate::Failure;
 use crate::image::{Content, Digest, Layout};
@@ -64,7 +64,7 @@ impl Source {
         let is_held = volume
             .attachment
             .as_ref()
-            .is_some_and(|holder| holder.address == session.words);
+            .is_some_and(|holder| holder.address == session.description);
         if !is_held || volume.size_bytes != disk.volume.size().0 {
             return Err(session.in_use(name, "another client").hint(IN_USE_HINT));
         }
@@ -106,7 +106,7 @@ impl Source {
                     layout.add(bytes, Content::Data)?;
                 }
             }
-            meter.reach(at);
+            meter.set_position(at);
         }
         // Fail early: while another client holds the volume, all holes are reported as data, and reading them would be
         // wasted.
@@ -116,7 +116,7 @@ impl Source {
 
     /// Computes the checksum of the source's content, excluding the sorted ranges `except`.
     pub(super) async fn digest(&self, session: &Session, except: &[Range<u64>]) -> Result<Digest, Failure> {
-        let ranges = without(self.list_data(session, self.size_bytes()).await?.data(), except);
+        let ranges = subtract_ranges(self.list_data(session, self.size_bytes()).await?.data(), except);
         let disk = self.disk.clone();
         let total = ranges.iter().map(|it| it.end - it.start).sum();
         let mut meter = session
@@ -127,7 +127,7 @@ impl Source {
             let mut done = 0;
             disk.read_ranges(ranges.into_iter(), |offset, data| {
                 (digest, done) = (digest + Digest::of(offset, &data), done + data.len() as u64);
-                meter.reach(done);
+                meter.set_position(done);
                 Ok(())
             })?;
             Ok(digest)
@@ -145,7 +145,7 @@ impl Source {
         let mut status = Vec::<(Range<u64>, bool)>::new();
         let mut meter = self.disk.ops.meter("looking for changes", Some(size));
         while at < size {
-            for (bytes, has_changed) in ranges(at, self.disk.bounded(changes.list(at, size - at)).await?) {
+            for (bytes, has_changed) in ranges(at, self.disk.with_timeout(changes.list(at, size - at)).await?) {
                 while has_changed && at < bytes.end {
                     let Some((known, is_data)) = status.get(status.partition_point(|(known, _)| known.end <= at))
                     else {
@@ -160,7 +160,7 @@ impl Source {
                 }
                 at = bytes.end;
             }
-            meter.reach(at);
+            meter.set_position(at);
         }
         Ok(layout)
     }
@@ -168,7 +168,7 @@ impl Source {
     /// Returns the allocation status of a prefix of `bytes`, as `(range, is_data)` pairs.
     async fn status(&self, bytes: Range<u64>) -> Result<Vec<(Range<u64>, bool)>, Failure> {
         let status = self.disk.volume.block_status(bytes.start, bytes.end - bytes.start);
-        Ok(ranges(bytes.start, self.disk.bounded(status).await?))
+        Ok(ranges(bytes.start, self.disk.with_timeout(status).await?))
     }
 }
 

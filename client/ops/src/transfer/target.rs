@@ -8,24 +8,24 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use cairn_proto::units::ByteSize;
-use cairn_wire::file_lock::Usage;
+use cairn_wire::file_lock::LockMode;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tempfile::TempPath;
 
-use super::file::Locked;
-use crate::{Failure, Kind};
+use super::file::LockedFile;
+use crate::{Failure, FailureKind};
 
 const PARTIAL_PREFIX: &str = "cairn-partial-";
 
 pub(super) struct Target {
     pub(super) file: File,
-    form: Form,
+    kind: TargetKind,
     path: PathBuf,
     /// The existing file or device that the export overwrites, kept locked.
-    old: Option<Locked>,
+    old: Option<LockedFile>,
 }
 
-enum Form {
+enum TargetKind {
     Pipe,
     Device,
     /// An anonymous file (`O_TMPFILE`), which disappears if the process is killed.
@@ -56,10 +56,12 @@ impl Target {
             .map(|found| found.file_type());
         let old = match kind.filter(|kind| kind.is_file() || kind.is_block_device()) {
             Some(_) if !may_replace => {
-                return Err(Failure::new(Kind::Exists, format!("{} exists already", path.display()))
-                    .hint("Choose another name, or overwrite it with --force."));
+                return Err(
+                    Failure::new(FailureKind::Exists, format!("{} exists already", path.display()))
+                        .hint("Choose another name, or overwrite it with --force."),
+                );
             }
-            Some(_) => Some(Locked::open(&path, Usage::Write)?),
+            Some(_) => Some(LockedFile::open(&path, LockMode::Write)?),
             None => None,
         };
         // Replace the target of a symbolic link, not the link itself.
@@ -68,26 +70,33 @@ impl Target {
             _ if is_stdout(&path) => io::stdout()
                 .as_fd()
                 .try_clone_to_owned()
-                .map(|it| (it.into(), Form::Pipe)),
-            (Some(kind), Some(old)) if kind.is_block_device() => old.file.try_clone().map(|it| (it, Form::Device)),
-            (Some(_), None) => File::options().write(true).open(&path).map(|it| (it, Form::Pipe)),
+                .map(|it| (it.into(), TargetKind::Pipe)),
+            (Some(kind), Some(old)) if kind.is_block_device() => {
+                old.file.try_clone().map(|it| (it, TargetKind::Device))
+            }
+            (Some(_), None) => File::options().write(true).open(&path).map(|it| (it, TargetKind::Pipe)),
             _ => new_file(directory(&path)),
         };
         let (file, form) = opened.map_err(|error| Failure::unwritable(&path, &error))?;
         if file.is_terminal() {
             return Err(Failure::usage("an image can't go to a terminal").hint("Say -o FILE, or add a pipe."));
         }
-        Ok(Target { file, form, path, old })
+        Ok(Target {
+            file,
+            kind: form,
+            path,
+            old,
+        })
     }
 
     /// Returns whether the output is a new regular file, rather than a pipe or a device.
     pub(super) fn is_file(&self) -> bool {
-        matches!(self.form, Form::Unnamed | Form::Partial(_))
+        matches!(self.kind, TargetKind::Unnamed | TargetKind::Partial(_))
     }
 
     /// Returns whether the output is a block device, which a failed export leaves partly overwritten.
     pub(super) fn is_device(&self) -> bool {
-        matches!(self.form, Form::Device)
+        matches!(self.kind, TargetKind::Device)
     }
 
     /// Fails if the output is a block device smaller than `bytes`.
@@ -103,8 +112,10 @@ impl Target {
             let name = self.path.display();
             let length = ByteSize(length);
             let bytes = ByteSize(bytes);
-            let words = format!("{name} has {length}, and the image needs {bytes}");
-            return Err(Failure::new(Kind::Refused, words).hint("Choose a larger device. This one is unchanged."));
+            let message = format!("{name} has {length}, and the image needs {bytes}");
+            return Err(
+                Failure::new(FailureKind::Refused, message).hint("Choose a larger device. This one is unchanged.")
+            );
         }
         Ok(())
     }
@@ -117,32 +128,32 @@ impl Target {
     pub(super) fn finish(self) -> io::Result<()> {
         match self.file.sync_all() {
             // A pipe can't be synced.
-            Err(error) if matches!(self.form, Form::Pipe) && error.kind() == io::ErrorKind::InvalidInput => {}
+            Err(error) if matches!(self.kind, TargetKind::Pipe) && error.kind() == io::ErrorKind::InvalidInput => {}
             synced => synced?,
         }
         let own = self.descriptor_path();
         let dir = directory(&self.path);
         let link = |name: &Path| Ok(rustix::fs::linkat(CWD, &own, CWD, name, AtFlags::SYMLINK_FOLLOW)?);
-        match (self.form, &self.old) {
-            (Form::Pipe | Form::Device, _) => return Ok(()),
-            (Form::Unnamed, None) => link(&self.path)?,
-            (Form::Unnamed, Some(_)) => {
+        match (self.kind, &self.old) {
+            (TargetKind::Pipe | TargetKind::Device, _) => return Ok(()),
+            (TargetKind::Unnamed, None) => link(&self.path)?,
+            (TargetKind::Unnamed, Some(_)) => {
                 let linked = tempfile::Builder::new().prefix(PARTIAL_PREFIX).make_in(dir, link)?;
                 linked.into_temp_path().persist(&self.path)?;
             }
-            (Form::Partial(partial), None) => partial.persist_noclobber(&self.path)?,
-            (Form::Partial(partial), Some(_)) => partial.persist(&self.path)?,
+            (TargetKind::Partial(partial), None) => partial.persist_noclobber(&self.path)?,
+            (TargetKind::Partial(partial), Some(_)) => partial.persist(&self.path)?,
         }
         File::open(dir)?.sync_all()
     }
 }
 
-fn new_file(dir: &Path) -> io::Result<(File, Form)> {
+fn new_file(dir: &Path) -> io::Result<(File, TargetKind)> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let is_linkable = fs::read_link("/proc/self").is_ok_and(|it| it == Path::new(&std::process::id().to_string()));
     if is_linkable && let Ok(file) = rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
-        return Ok((file.into(), Form::Unnamed));
+        return Ok((file.into(), TargetKind::Unnamed));
     }
     let (file, name) = tempfile::NamedTempFile::with_prefix_in(PARTIAL_PREFIX, dir)?.into_parts();
-    Ok((file, Form::Partial(name)))
+    Ok((file, TargetKind::Partial(name)))
 }

@@ -227,9 +227,9 @@ impl World {
             content: Content::Zero,
             version: Version::from_bits(device.version),
         };
-        Message::ReadAnswer(ReadAnswer {
+        Message::ReadAnswer(ReadResponse {
             blocks: vec![state],
-            ..ReadAnswer::default()
+            ..ReadResponse::default()
         })
     }
 
@@ -245,9 +245,9 @@ impl World {
                 let answer = self.answer(d, &request);
                 self.travelling.push(Travelling::Answer(d, number, answer));
             }
-            Travelling::Answer(d, number, message) => self.probe.answered(self.now, id(d), number, message),
+            Travelling::Answer(d, number, message) => self.probe.handle_response(self.now, id(d), number, message),
             Travelling::Question => self.travelling.push(Travelling::Told(self.held())),
-            Travelling::Told(held) => self.probe.told(self.now, Some(held)),
+            Travelling::Told(held) => self.probe.handle_holder(self.now, Some(held)),
         }
     }
 
@@ -264,7 +264,7 @@ impl World {
         let number = |device: DeviceId| usize::from(device.uuid.0[0]);
         while let Some(action) = self.probe.poll_action() {
             match action {
-                ProbeAction::Ask => self.travelling.push(Travelling::Question),
+                ProbeAction::QueryHolder => self.travelling.push(Travelling::Question),
                 ProbeAction::Connect(DeviceEntry { device, .. }) => {
                     self.travelling.push(Travelling::Connect(number(device)))
                 }
@@ -331,13 +331,13 @@ fn what_comes_when_a_read_has_all_that_it_needs_does_not_spoil_it() {
         content: Content::Damaged,
         version: Version::from_bits(9),
     };
-    let answer = ReadAnswer {
+    let answer = ReadResponse {
         blocks: vec![state],
-        ..ReadAnswer::default()
+        ..ReadResponse::default()
     };
     world
         .probe
-        .answered(world.now, id(2), number, Message::ReadAnswer(answer));
+        .handle_response(world.now, id(2), number, Message::ReadAnswer(answer));
     world.deliver(|_| true);
     assert!(world.floors.is_empty());
 }

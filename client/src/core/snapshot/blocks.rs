@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::ids::Version;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
-use cairn_proto::replication::{Listed, ReadOutcome};
+use cairn_proto::replication::{BlockChange, ReadOutcome};
 use cairn_proto::units::BlockRange;
 
 /// One block's state and a reference to its data.
@@ -87,9 +87,9 @@ pub(super) fn between(range: BlockRange, start: u32, end: u32) -> BlockRange {
 }
 
 /// A run-length encoded list of consecutive blocks, as `(block count, kind)`.
-pub(super) type Runs = Vec<(u32, Listed)>;
+pub(super) type Runs = Vec<(u32, BlockChange)>;
 
-pub(super) fn push_run(runs: &mut Runs, count: u32, kind: Listed) {
+pub(super) fn push_run(runs: &mut Runs, count: u32, kind: BlockChange) {
     match runs.last_mut() {
         _ if count == 0 => {}
         Some((last, same)) if *same == kind => *last += count,
@@ -97,20 +97,24 @@ pub(super) fn push_run(runs: &mut Runs, count: u32, kind: Listed) {
     }
 }
 
-/// Merges two block lists: blocks that `upper` marks as `Listed::Nothing` take their kind from `lower`. Past the end of
+/// Merges two block lists: blocks that `upper` marks as `BlockChange::Unchanged` take their kind from `lower`. Past the end of
 /// `lower` they are holes.
-pub(super) fn overlay(upper: &[(u32, Listed)], lower: &[(u32, Listed)]) -> Runs {
+pub(super) fn overlay(upper: &[(u32, BlockChange)], lower: &[(u32, BlockChange)]) -> Runs {
     let mut runs = Runs::new();
     let mut lower = lower.iter().copied();
     let mut left = 0;
-    let mut below = Listed::Hole;
+    let mut below = BlockChange::Hole;
     for (mut count, kind) in upper.iter().copied() {
         while count > 0 {
             if left == 0 {
-                (left, below) = lower.next().unwrap_or((count, Listed::Hole));
+                (left, below) = lower.next().unwrap_or((count, BlockChange::Hole));
             }
             let both = count.min(left);
-            push_run(&mut runs, both, if kind == Listed::Nothing { below } else { kind });
+            push_run(
+                &mut runs,
+                both,
+                if kind == BlockChange::Unchanged { below } else { kind },
+            );
             (count, left) = (count - both, left - both);
         }
     }
@@ -132,10 +136,10 @@ impl ChunkMap {
     }
 
     /// Marks the blocks that `runs`, a list of the whole chunk, reports as written.
-    pub(super) fn add_listed(&mut self, runs: &[(u32, Listed)]) {
+    pub(super) fn add_listed(&mut self, runs: &[(u32, BlockChange)]) {
         let mut at = 0;
         for (count, kind) in runs {
-            if *kind != Listed::Nothing {
+            if *kind != BlockChange::Unchanged {
                 self.add(at..at + count);
             }
             at += count;

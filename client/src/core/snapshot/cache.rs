@@ -77,7 +77,7 @@ mod tests {
     };
 
     fn blocks(start: u32, end: u32) -> BlockRange {
-        between(BlockRange::whole(ChunkIndex(1)), start, end)
+        between(BlockRange::full_chunk(ChunkIndex(1)), start, end)
     }
 
     /// Each block has its number as its version.

@@ -10,13 +10,13 @@ use cairn_proto::checksum::block_checksum;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
-use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadAnswer, ReadSnapshot};
-use cairn_proto::replication::Listed;
+use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadResponse, ReadSnapshot};
+use cairn_proto::replication::BlockChange;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use super::blocks::{Block, Runs, between, push_run, split};
-use super::peer::{Link, Peer, PeerKey, Sent};
+use super::peer::{Link, Peer, PeerKey, SentRequest};
 use crate::core::api::{DeviceEntry, Source};
 use crate::core::backoff::Backoff;
 use crate::core::device::envelope;
@@ -56,7 +56,7 @@ pub(super) enum Lane {
 }
 
 /// The kind of data that a fetch requests.
-pub(super) enum Want {
+pub(super) enum FetchKind {
     /// The content of blocks. Further replicas are tried as long as a block with an index in `needed` is damaged.
     Blocks { needed: Vec<usize> },
     /// A list of the blocks whose version is higher than `above`.
@@ -64,7 +64,7 @@ pub(super) enum Want {
 }
 
 /// The result of a completed fetch.
-pub(super) enum Fetched {
+pub(super) enum FetchResult {
     /// The blocks as devices store them, not decrypted. Some may be damaged.
     Blocks(Vec<Block>),
     /// The block list. A range that no replica can list is reported as data.
@@ -75,7 +75,7 @@ pub(super) enum FetchAction {
     Connect(PeerKey, DeviceEntry),
     Disconnect(PeerKey),
     Send(PeerKey, Box<Envelope>),
-    Done(FetchId, Fetched),
+    Done(FetchId, FetchResult),
     /// No replica of this snapshot responds, so its metadata should be refreshed.
     Stuck(SourceKey),
 }
@@ -85,12 +85,12 @@ struct Fetch {
     /// The blocks to fetch. For a paged list, the part that remains.
     range: BlockRange,
     lane: Lane,
-    want: Want,
+    kind: FetchKind,
     blocks: Vec<Block>,
     runs: Runs,
-    /// The replicas with a request outstanding. `asked_at` is the time of the most recent request.
-    asked: Vec<PeerKey>,
-    asked_at: Time,
+    /// The replicas with a request outstanding. `requested_at` is the time of the most recent request.
+    outstanding: Vec<PeerKey>,
+    requested_at: Time,
     /// Replicas that have failed this fetch, and are not retried before `retry_at`.
     tried: Vec<DeviceId>,
     retry_at: Time,
@@ -164,14 +164,14 @@ impl Fetcher {
             !sources.any(|(it, _)| it.capability.key == peer.own_key && it.entry(peer.device).is_some())
         };
         for peer in self.peers.keys().copied().filter(is_unused).collect::<Vec<_>>() {
-            self.lose(peer);
+            self.drop_connection(peer);
             self.peers.remove(&peer);
         }
         is_last
     }
 
     /// Starts a fetch, which ends with exactly one [`FetchAction::Done`] unless it is cancelled.
-    pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: Want) -> FetchId {
+    pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: FetchKind) -> FetchId {
         if self.fetches.is_empty() {
             self.tick_at = self.now + SNAPSHOT_TICK;
         }
@@ -181,18 +181,18 @@ impl Fetcher {
             source,
             range,
             lane,
-            want,
+            kind: want,
             blocks: Vec::new(),
             runs: Runs::new(),
-            asked: Vec::new(),
-            asked_at: self.now,
+            outstanding: Vec::new(),
+            requested_at: self.now,
             tried: Vec::new(),
             retry_at: self.now,
             backoff: Backoff::default(),
             damaged: BTreeSet::new(),
         };
         self.fetches.insert(id, fetch);
-        self.ask(id);
+        self.send_to_next_replica(id);
         id
     }
 
@@ -202,7 +202,7 @@ impl Fetcher {
 
     /// Sends the fetch to one more replica. The preferred replica rotates with each MiB of offset; slow replicas are
     /// tried last.
-    fn ask(&mut self, id: FetchId) {
+    fn send_to_next_replica(&mut self, id: FetchId) {
         let now = self.now;
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         let (source, _) = &self.sources[&fetch.source];
@@ -228,7 +228,7 @@ impl Fetcher {
                 }
                 Link::Connecting { .. } | Link::Up { .. } => {}
             }
-            if !fetch.asked.contains(&key) && !fetch.tried.contains(&device) {
+            if !fetch.outstanding.contains(&key) && !fetch.tried.contains(&device) {
                 candidates.push((
                     key,
                     peer.delay(now) >= SNAPSHOT_TICK,
@@ -243,12 +243,12 @@ impl Fetcher {
             return;
         };
         // If all replicas are busy, a second request would only add to their load. Bulk reads are often slow anyway.
-        let is_second = !fetch.asked.is_empty() && fetch.tried.is_empty();
-        if (is_late || key.is_bulk) && is_second && now < fetch.asked_at + SNAPSHOT_TIMEOUT {
+        let is_second = !fetch.outstanding.is_empty() && fetch.tried.is_empty();
+        if (is_late || key.is_bulk) && is_second && now < fetch.requested_at + SNAPSHOT_TIMEOUT {
             return;
         }
-        fetch.asked.push(key);
-        fetch.asked_at = now;
+        fetch.outstanding.push(key);
+        fetch.requested_at = now;
         self.peers.get_mut(&key).expect("it was just seen").queue.push_back(id);
         self.send_queued(key);
     }
@@ -263,7 +263,7 @@ impl Fetcher {
             let correlation = Correlation(self.last_number);
             peer.sent.insert(
                 correlation,
-                Sent {
+                SentRequest {
                     fetch: id,
                     from: fetch.range.start(),
                     at: self.now,
@@ -280,7 +280,7 @@ impl Fetcher {
     }
 
     /// Marks a connection as up after the device's `Hello`, and sends its queued fetches.
-    pub(super) fn greeted(&mut self, key: PeerKey, requests_max: u32) {
+    pub(super) fn handle_hello(&mut self, key: PeerKey, requests_max: u32) {
         if let Some(peer) = self.peers.get_mut(&key) {
             let requests_max = (requests_max as usize).clamp(1, self.limits.snapshots.requests_max);
             peer.link = Link::Up { requests_max };
@@ -290,22 +290,22 @@ impl Fetcher {
     }
 
     /// Drops a connection, and moves its fetches to other replicas.
-    pub(super) fn lose(&mut self, key: PeerKey) {
+    pub(super) fn drop_connection(&mut self, key: PeerKey) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let down = Peer::down(peer.backoff.next(self.now, &self.limits), peer.backoff);
         let lost = std::mem::replace(peer, down);
         self.actions.push_back(FetchAction::Disconnect(key));
         for id in lost.sent.values().map(|sent| sent.fetch).chain(lost.queue) {
             if let Some(fetch) = self.fetches.get_mut(&id) {
-                fetch.asked.retain(|other| *other != key);
-                self.ask(id);
+                fetch.outstanding.retain(|other| *other != key);
+                self.send_to_next_replica(id);
             }
         }
     }
 
-    pub(super) fn answered(&mut self, key: PeerKey, correlation: Correlation, message: Message) {
+    pub(super) fn handle_response(&mut self, key: PeerKey, correlation: Correlation, message: Message) {
         let Some(sent) = self.peers.get_mut(&key).and_then(|peer| peer.sent.remove(&correlation)) else {
-            return self.lose(key);
+            return self.drop_connection(key);
         };
         self.send_queued(key);
         let id = sent.fetch;
@@ -316,11 +316,11 @@ impl Fetcher {
         else {
             return;
         };
-        fetch.asked.retain(|other| *other != key);
+        fetch.outstanding.retain(|other| *other != key);
         let is_done = match fetch.take(message) {
             Verdict::Done => true,
             Verdict::NextPage => {
-                fetch.asked.clear();
+                fetch.outstanding.clear();
                 fetch.damaged.clear();
                 false
             }
@@ -334,18 +334,18 @@ impl Fetcher {
                 let members = self.sources[&fetch.source].0.members(fetch.range);
                 let is_lost = members.iter().all(|member| fetch.damaged.contains(member));
                 if is_lost {
-                    push_run(&mut fetch.runs, fetch.range.count(), Listed::Data);
+                    push_run(&mut fetch.runs, fetch.range.count(), BlockChange::Data);
                 }
                 is_lost
             }
         };
         if !is_done {
-            return self.ask(id);
+            return self.send_to_next_replica(id);
         }
         let fetch = self.fetches.remove(&id).expect("it was just seen");
-        let fetched = match fetch.want {
-            Want::Blocks { .. } => Fetched::Blocks(fetch.blocks),
-            Want::List { .. } => Fetched::List(fetch.runs),
+        let fetched = match fetch.kind {
+            FetchKind::Blocks { .. } => FetchResult::Blocks(fetch.blocks),
+            FetchKind::List { .. } => FetchResult::List(fetch.runs),
         };
         self.actions.push_back(FetchAction::Done(id, fetched));
     }
@@ -357,21 +357,21 @@ impl Fetcher {
             return;
         }
         self.tick_at = now + SNAPSHOT_TICK;
-        let silent = self.peers.iter().filter(|(_, peer)| match peer.link {
+        let unresponsive = self.peers.iter().filter(|(_, peer)| match peer.link {
             Link::Connecting { .. } => peer.delay(now) >= self.limits.connect_timeout,
             Link::Down { .. } | Link::Up { .. } => peer.delay(now) >= SNAPSHOT_SILENCE,
         });
-        for key in silent.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.lose(key);
+        for key in unresponsive.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.drop_connection(key);
         }
         let mut late = Vec::new();
         let mut stuck = BTreeSet::new();
         for (id, fetch) in self
             .fetches
             .iter_mut()
-            .filter(|(_, fetch)| fetch.asked_at + SNAPSHOT_TICK <= now)
+            .filter(|(_, fetch)| fetch.requested_at + SNAPSHOT_TICK <= now)
         {
-            if fetch.asked.is_empty() || !fetch.tried.is_empty() || fetch.asked_at + SNAPSHOT_TIMEOUT <= now {
+            if fetch.outstanding.is_empty() || !fetch.tried.is_empty() || fetch.requested_at + SNAPSHOT_TIMEOUT <= now {
                 stuck.insert(fetch.source);
             }
             if fetch.retry_at <= now {
@@ -380,7 +380,7 @@ impl Fetcher {
             }
             late.push(*id);
         }
-        late.into_iter().for_each(|id| self.ask(id));
+        late.into_iter().for_each(|id| self.send_to_next_replica(id));
         self.actions.extend(stuck.into_iter().map(FetchAction::Stuck));
     }
 }
@@ -392,15 +392,15 @@ impl Fetch {
         let layer = source.layer;
         let range = self.range;
         let group = source.group_of(range);
-        match self.want {
-            Want::Blocks { .. } => Message::ReadSnapshot(ReadSnapshot {
+        match self.kind {
+            FetchKind::Blocks { .. } => Message::ReadSnapshot(ReadSnapshot {
                 capability,
                 cut,
                 group,
                 layer,
                 range,
             }),
-            Want::List { above } => Message::CollectSnapshot(CollectSnapshot {
+            FetchKind::List { above } => Message::CollectSnapshot(CollectSnapshot {
                 capability,
                 cut,
                 group,
@@ -410,16 +410,16 @@ impl Fetch {
                     layer,
                     block: range.start(),
                 },
-                to: Cursor::behind(layer, &range),
+                to: Cursor::after(layer, &range),
             }),
         }
     }
 
     fn take(&mut self, message: Message) -> Verdict {
-        let is_list = matches!(self.want, Want::List { .. });
+        let is_list = matches!(self.kind, FetchKind::List { .. });
         match message {
             Message::Collected(page) if is_list => self.take_page(&page),
-            Message::ReadAnswer(answer) if !is_list => match self.verified(&answer) {
+            Message::ReadAnswer(response) if !is_list => match self.verified(&response) {
                 Some(blocks) => self.take_blocks(blocks),
                 None => Verdict::Useless,
             },
@@ -433,8 +433,8 @@ impl Fetch {
 
     /// Verifies the checksums of a read response. Returns `None` if it was corrupted in transit, which does not count
     /// as damage (rule 39).
-    fn verified(&self, answer: &ReadAnswer) -> Option<Vec<Block>> {
-        let blocks = split(&answer.blocks, &answer.bytes);
+    fn verified(&self, response: &ReadResponse) -> Option<Vec<Block>> {
+        let blocks = split(&response.blocks, &response.bytes);
         let is_good = |(block, i): (&Block, u32)| match block.state.content {
             Content::Data(checksum) => {
                 !block.data().is_empty()
@@ -458,8 +458,8 @@ impl Fetch {
                 }
             }
         }
-        match &self.want {
-            Want::Blocks { needed } if needed.iter().any(|i| self.blocks[*i].is_damaged()) => Verdict::Damaged,
+        match &self.kind {
+            FetchKind::Blocks { needed } if needed.iter().any(|i| self.blocks[*i].is_damaged()) => Verdict::Damaged,
             _ => Verdict::Done,
         }
     }
@@ -483,11 +483,11 @@ impl Fetch {
             return Verdict::Useless;
         }
         for (part, content) in parts {
-            push_run(&mut self.runs, part.start() - at, Listed::Nothing);
-            push_run(&mut self.runs, part.count(), Listed::of(content));
+            push_run(&mut self.runs, part.start() - at, BlockChange::Unchanged);
+            push_run(&mut self.runs, part.count(), BlockChange::of(content));
             at = part.end();
         }
-        push_run(&mut self.runs, end - at, Listed::Nothing);
+        push_run(&mut self.runs, end - at, BlockChange::Unchanged);
         if end == range.end() {
             return Verdict::Done;
         }

@@ -25,9 +25,9 @@ use self::fetch::{FetchAction, SourceKey};
 use self::peer::PeerKey;
 use self::reader::Reader;
 pub(super) use self::resolve::Resolver;
-use self::resolve::Step;
+use self::resolve::ResolverAction;
 use super::ClientCore;
-use super::api::{Action, ChainEnd, ConnId, DiskKind, MetaAnswer, MetaError, MetaReply, Source, VolumeHandle};
+use super::api::{Action, ChainEnd, ConnId, DiskKind, MetaError, MetaReply, MetaResponse, Source, VolumeHandle};
 use super::limits::CoreLimits;
 use super::phase::Phase;
 
@@ -66,7 +66,7 @@ impl Snapshots {
     pub(super) fn conn_ended(&mut self, conn: ConnId) {
         if let Some(peer) = self.conns.remove(&conn) {
             self.by_peer.remove(&peer);
-            self.reader.fetcher.lose(peer);
+            self.reader.fetcher.drop_connection(peer);
         }
     }
 }
@@ -79,7 +79,7 @@ impl ClientCore {
     }
 
     /// Delivers the result of an operation that the volume's coordinator or probe has completed.
-    pub(super) fn done(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
+    pub(super) fn complete_op(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         match &mut volume.resolver {
             None => volume.layer.done(token, result),
@@ -91,12 +91,12 @@ impl ClientCore {
     pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, range: BlockRange) {
         let volume = &self.volumes[&handle];
         if volume.resolver.is_none() || volume.layer.lacks_key() {
-            return self.give_origin(handle, read, range, None);
+            return self.deliver_origin(handle, read, range, None);
         }
         self.with_resolver(handle, |it, reader| it.read_origin(reader, read, range));
     }
 
-    fn give_origin(
+    fn deliver_origin(
         &mut self,
         handle: VolumeHandle,
         read: OriginRead,
@@ -105,7 +105,7 @@ impl ClientCore {
     ) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(OriginBlocks::Read(plain)) = &mut blocks {
-            volume.layer.make_own(range, plain);
+            volume.layer.to_stored_form(range, plain);
         }
         if let Some(coordinator) = volume.coordinator() {
             coordinator.handle(self.now, replication::Event::Origin { read, blocks });
@@ -115,7 +115,7 @@ impl ClientCore {
     /// Handles the metadata servers' notification that the volume has no origin, or no longer has one.
     pub(super) fn origin_ended(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, |it, reader| {
-            it.take_sources(reader, Vec::new(), ChainEnd::Whole)
+            it.take_sources(reader, Vec::new(), ChainEnd::Complete)
         });
     }
 
@@ -134,48 +134,51 @@ impl ClientCore {
 
     /// Schedules a refresh of the volume's snapshot capabilities, which were issued for an old key.
     pub(super) fn renew_sources(&mut self, handle: VolumeHandle) {
-        self.with_resolver(handle, |it, _| it.ask_soon());
+        self.with_resolver(handle, |it, _| it.refresh_soon());
     }
 
-    fn with_resolver(&mut self, handle: VolumeHandle, tell: impl FnOnce(&mut Resolver, &mut Reader)) {
+    fn with_resolver(&mut self, handle: VolumeHandle, callback: impl FnOnce(&mut Resolver, &mut Reader)) {
         if let Some(resolver) = self
             .volumes
             .get_mut(&handle)
             .and_then(|volume| volume.resolver.as_mut())
         {
-            tell(resolver, &mut self.snapshots.reader);
+            callback(resolver, &mut self.snapshots.reader);
             self.touched.insert(handle);
         }
     }
 
     /// Executes one output of the volume's resolver.
-    pub(super) fn do_for_resolver(&mut self, handle: VolumeHandle, step: Step) {
+    pub(super) fn apply_resolver_step(&mut self, handle: VolumeHandle, step: ResolverAction) {
         match step {
-            Step::Head(token, operation) => self.start(handle, token, operation),
-            Step::Done(token, result) => {
+            ResolverAction::Head(token, operation) => self.start(handle, token, operation),
+            ResolverAction::Done(token, result) => {
                 let volume = self.volumes.get_mut(&handle).expect("the caller has it");
                 volume.layer.done_in_plain(token, result);
             }
-            Step::Origin(read, range, blocks) => self.give_origin(handle, read, range, blocks),
-            Step::Ask(question) => {
-                let request = self.ask_meta(handle, question);
-                self.with_resolver(handle, |it, _| it.asked = Some(request));
+            ResolverAction::Origin(read, range, blocks) => self.deliver_origin(handle, read, range, blocks),
+            ResolverAction::QueryMeta(call) => {
+                let request = self.send_meta_request(handle, call);
+                self.with_resolver(handle, |it, _| it.meta_request = Some(request));
             }
         }
     }
 
     /// Handles a metadata response that matches no attachment's request, such as the response to a resolver's `Sources`
     /// request.
-    pub(super) fn sources_answered(&mut self, answer: MetaAnswer) {
-        let result = self.believe(answer.result);
+    pub(super) fn handle_sources_response(&mut self, response: MetaResponse) {
+        let result = self.filter_stale_reply(response.result);
         let found = self.volumes.iter_mut().find_map(|(handle, volume)| {
-            let resolver = volume.resolver.as_mut().filter(|it| it.asked == Some(answer.request))?;
+            let resolver = volume
+                .resolver
+                .as_mut()
+                .filter(|it| it.meta_request == Some(response.request))?;
             Some((*handle, resolver, volume.is_repair, volume.description.kind))
         });
         let Some((handle, resolver, is_repair, kind)) = found else {
             return;
         };
-        resolver.answered(self.now, result.is_ok());
+        resolver.finish_request(self.now, result.is_ok());
         self.touched.insert(handle);
         // Compare cuts, because a layer number can be reused: (1) A snapshot is opened. (2) A recovery loses it,
         // because no device knew it yet. (3) The next snapshot closes the same view, and includes later writes.
@@ -183,19 +186,21 @@ impl ClientCore {
         match result {
             Ok(MetaReply::Sources { chain, .. }) if chain.first().is_some_and(is_another) => {
                 let why = "the snapshot was lost with the metadata: see `cairn snapshot list` for the others";
-                self.refused(handle, why.to_string());
+                self.handle_refusal(handle, why.to_string());
             }
             Ok(MetaReply::Sources { chain, end }) => {
                 if chain.iter().any(|source| self.rotation.is_old(source.capability.key)) {
-                    resolver.ask_soon();
+                    resolver.refresh_soon();
                 }
                 resolver.take_sources(&mut self.snapshots.reader, chain, end);
             }
             Err(MetaError::NotFound(why) | MetaError::Refused(why)) if !is_repair && resolver.ends_if_refused() => {
-                self.refused(handle, why);
+                self.handle_refusal(handle, why);
             }
             // All keys were available when the disk was opened, so retry: the key service may come back.
-            Err(MetaError::KeyUnavailable(_)) => resolver.answered(self.now + self.config.limits.retry_max, false),
+            Err(MetaError::KeyUnavailable(_)) => {
+                resolver.finish_request(self.now + self.config.limits.retry_max, false)
+            }
             _ => {}
         }
     }
@@ -211,7 +216,7 @@ impl ClientCore {
             return false;
         };
         match action {
-            FetchAction::Done(id, fetched) => snapshots.reader.fetched(id, fetched),
+            FetchAction::Done(id, fetched) => snapshots.reader.handle_fetch_result(id, fetched),
             FetchAction::Stuck(source) => self.source_is_stuck(source),
             FetchAction::Send(peer, envelope) => {
                 if let Some(conn) = snapshots.by_peer.get(&peer) {
@@ -254,13 +259,13 @@ impl ClientCore {
             if let Some(resolver) = volume.resolver.as_mut().filter(|it| it.reads(source))
                 && (std::mem::take(&mut is_first) || resolver.waits_for_chain())
             {
-                resolver.ask_soon();
+                resolver.refresh_soon();
                 self.touched.insert(*handle);
             }
         }
     }
 
-    pub(super) fn greet_for_snapshots(&mut self, conn: ConnId) {
+    pub(super) fn send_snapshot_hello(&mut self, conn: ConnId) {
         let hello = Hello {
             purpose: Purpose::Snapshot,
             ..self.hello(self.snapshots.conns[&conn].device)
@@ -272,7 +277,7 @@ impl ClientCore {
         });
     }
 
-    pub(super) fn frame_for_snapshots(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn handle_snapshot_frame(&mut self, conn: ConnId, envelope: Envelope) {
         let peer = self.snapshots.conns[&conn];
         let ours = self.hello(peer.device);
         let fetcher = &mut self.snapshots.reader.fetcher;
@@ -280,12 +285,12 @@ impl ClientCore {
             Message::Hello(theirs) => {
                 let is_it = (theirs.cluster, theirs.device) == (ours.cluster, ours.device);
                 match is_it && ours.common_version(&theirs).is_some() {
-                    true => fetcher.greeted(peer, theirs.limits.requests_in_flight),
-                    false => fetcher.lose(peer),
+                    true => fetcher.handle_hello(peer, theirs.limits.requests_in_flight),
+                    false => fetcher.drop_connection(peer),
                 }
             }
-            Message::Incarnation(shown) => self.card_shown(&shown.card),
-            message => fetcher.answered(peer, envelope.correlation, message),
+            Message::Incarnation(shown) => self.handle_card(&shown.card),
+            message => fetcher.handle_response(peer, envelope.correlation, message),
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) enum Link {
 }
 
 /// A snapshot request that awaits its response.
-pub(super) struct Sent {
+pub(super) struct SentRequest {
     pub(super) fetch: FetchId,
     /// The first block requested. Distinguishes the pages of a list.
     pub(super) from: u32,
@@ -38,7 +38,7 @@ pub(super) struct Sent {
 pub(super) struct Peer {
     pub(super) link: Link,
     pub(super) backoff: Backoff,
-    pub(super) sent: BTreeMap<Correlation, Sent>,
+    pub(super) sent: BTreeMap<Correlation, SentRequest>,
     /// Fetches waiting for the connection to come up, or for a free request slot.
     pub(super) queue: VecDeque<FetchId>,
 }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use cairn_proto::block::Content;
 use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::replication::{Listed, OpError, Outcome};
+use cairn_proto::replication::{BlockChange, OpError, Outcome};
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
 use super::cache::Cache;
-use super::fetch::{FetchId, Fetched, Fetcher, Lane, SourceKey, Want};
+use super::fetch::{FetchId, FetchKind, FetchResult, Fetcher, Lane, SourceKey};
 use super::lru::Lru;
 use super::resolve::Ticket;
 use crate::core::api::{ChainEnd, Encryption, VolumeHandle};
@@ -36,7 +36,7 @@ pub(super) struct Level {
 pub(super) type Owner = (VolumeHandle, Ticket);
 
 /// The kind of result that a walk through a snapshot chain produces, with the partial result so far.
-pub(super) enum Goal {
+pub(super) enum WalkGoal {
     /// The decrypted content of the blocks.
     Blocks(Vec<Block>),
     /// The allocation status of the blocks: data or hole.
@@ -46,7 +46,7 @@ pub(super) enum Goal {
 }
 
 /// The outcome of a walk through a snapshot chain.
-pub(super) enum Walked {
+pub(super) enum WalkOutcome {
     Done(Result<Outcome, OpError>),
     /// The chain's metadata must be refetched. Either a snapshot has encrypted data but no key (it had none when it was
     /// opened, and its first holder has flattened it since), or the chain is incomplete and an operator may still adopt
@@ -62,7 +62,7 @@ struct Walk {
     owner: Owner,
     chain: Arc<Chain>,
     range: BlockRange,
-    goal: Goal,
+    goal: WalkGoal,
     lane: Lane,
     needs_key: bool,
     /// Number of chain levels visited so far, including the current one.
@@ -87,7 +87,7 @@ fn span_of(range: BlockRange, indices: &[usize]) -> Option<BlockRange> {
 
 /// The consumer of a fetch's result: a walk, the cache, or a bitmap of written blocks.
 #[derive(Clone, Copy)]
-enum Use {
+enum FetchConsumer {
     Walk(WalkId),
     Miss,
     Map,
@@ -95,23 +95,23 @@ enum Use {
 
 /// The owner of a bitmap of written blocks: an open clone or a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Mapped {
+pub(super) enum MapOwner {
     Head(VolumeHandle),
     Snapshot(SourceKey),
 }
 
 pub(super) struct Reader {
     pub(super) fetcher: Fetcher,
-    pub(super) maps: Lru<(Mapped, ChunkIndex), ChunkMap>,
+    pub(super) maps: Lru<(MapOwner, ChunkIndex), ChunkMap>,
     cache: Cache,
     walks: BTreeMap<WalkId, Walk>,
     last_walk: u64,
-    uses: BTreeMap<FetchId, (SourceKey, BlockRange, Use)>,
+    uses: BTreeMap<FetchId, (SourceKey, BlockRange, FetchConsumer)>,
     /// Cache misses that are being fetched, each with the walks that wait for it.
     misses: BTreeMap<MissKey, Vec<WalkId>>,
     /// Snapshots for which a bitmap of written blocks is being fetched; at most one fetch per snapshot.
     mapping: Vec<SourceKey>,
-    results: VecDeque<(Owner, Walked)>,
+    results: VecDeque<(Owner, WalkOutcome)>,
 }
 
 impl Reader {
@@ -129,14 +129,14 @@ impl Reader {
         }
     }
 
-    pub(super) fn poll_result(&mut self) -> Option<(Owner, Walked)> {
+    pub(super) fn poll_result(&mut self) -> Option<(Owner, WalkOutcome)> {
         self.results.pop_front()
     }
 
     /// Starts resolving `range` through `chain`. Produces exactly one result, unless it is cancelled.
-    pub(super) fn walk(&mut self, owner: Owner, lane: Lane, chain: Arc<Chain>, range: BlockRange, goal: Goal) {
+    pub(super) fn walk(&mut self, owner: Owner, lane: Lane, chain: Arc<Chain>, range: BlockRange, goal: WalkGoal) {
         self.last_walk += 1;
-        self.go_on(
+        self.advance(
             WalkId(self.last_walk),
             Walk {
                 owner,
@@ -161,9 +161,9 @@ impl Reader {
         });
         self.uses.retain(|id, (source, range, what)| {
             let is_awaited = match what {
-                Use::Walk(walk) => self.walks.contains_key(walk),
-                Use::Miss => self.misses.contains_key(&miss_key(*source, *range)),
-                Use::Map => true,
+                FetchConsumer::Walk(walk) => self.walks.contains_key(walk),
+                FetchConsumer::Miss => self.misses.contains_key(&miss_key(*source, *range)),
+                FetchConsumer::Map => true,
             };
             if !is_awaited {
                 self.fetcher.cancel(*id);
@@ -183,7 +183,7 @@ impl Reader {
     }
 
     /// Advances a walk down the chain until it must wait for a fetch or is complete.
-    fn go_on(&mut self, id: WalkId, mut walk: Walk) {
+    fn advance(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();
             // Blocks beyond the origin's size are zeroes, even if the origin is missing.
@@ -193,40 +193,40 @@ impl Reader {
             let is_missing = matches!(walk.chain.end, ChainEnd::Missing(_));
             let needs_origin = is_at_end && is_missing && !walk.needed(walk.range).is_empty();
             if walk.needs_key || needs_origin {
-                return self.results.push_back((walk.owner, Walked::NeedsSources));
+                return self.results.push_back((walk.owner, WalkOutcome::NeedsSources));
             }
             if !walk.is_open() || is_at_end {
-                return self.results.push_back((walk.owner, Walked::Done(walk.result())));
+                return self.results.push_back((walk.owner, WalkOutcome::Done(walk.result())));
             }
             walk.depth += 1;
             let Some(range) = walk.clip(walk.level().size) else {
                 continue;
             };
             match walk.goal {
-                Goal::Blocks(_) if walk.lane == Lane::Clone => self.read_cached(id, &mut walk, range),
-                Goal::Blocks(_) => self.read_exactly(id, &mut walk, range),
-                Goal::Status(_) => self.fetch_for(id, &mut walk, range, Want::List { above: Version::ZERO }),
-                Goal::Changes(above) => self.fetch_for(id, &mut walk, range, Want::List { above }),
+                WalkGoal::Blocks(_) if walk.lane == Lane::Clone => self.read_cached(id, &mut walk, range),
+                WalkGoal::Blocks(_) => self.read_exactly(id, &mut walk, range),
+                WalkGoal::Status(_) => self.fetch_for(id, &mut walk, range, FetchKind::List { above: Version::ZERO }),
+                WalkGoal::Changes(above) => self.fetch_for(id, &mut walk, range, FetchKind::List { above }),
             }
         }
         self.walks.insert(id, walk);
     }
 
-    fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: Want, what: Use) {
+    fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: FetchKind, what: FetchConsumer) {
         let id = self.fetcher.fetch(source, range, lane, want);
         self.uses.insert(id, (source, range, what));
     }
 
-    fn fetch_for(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange, want: Want) {
+    fn fetch_for(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange, want: FetchKind) {
         walk.awaited += 1;
-        self.fetch(walk.level().source, range, walk.lane, want, Use::Walk(id));
+        self.fetch(walk.level().source, range, walk.lane, want, FetchConsumer::Walk(id));
     }
 
     fn read_exactly(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
         let needed = walk.needed(range);
         if let Some(range) = span_of(range, &needed) {
             let needed = needed.iter().map(|i| i - needed[0]).collect();
-            self.fetch_for(id, walk, range, Want::Blocks { needed });
+            self.fetch_for(id, walk, range, FetchKind::Blocks { needed });
         }
     }
 
@@ -259,52 +259,58 @@ impl Reader {
         waiting.push(id);
         if waiting.len() == 1 {
             // Damage in some of these blocks must not delay walks that need only the others.
-            let want = Want::Blocks { needed: Vec::new() };
-            self.fetch(source, missing, Lane::Clone, want, Use::Miss);
+            let want = FetchKind::Blocks { needed: Vec::new() };
+            self.fetch(source, missing, Lane::Clone, want, FetchConsumer::Miss);
         }
     }
 
     /// Returns whether the snapshot's bitmap shows no written block in `range`. If the bitmap is not cached, returns
     /// `false` and fetches it for later reads.
     fn is_unwritten(&mut self, source: SourceKey, range: BlockRange) -> bool {
-        if let Some(map) = self.maps.get((Mapped::Snapshot(source), range.chunk())) {
+        if let Some(map) = self.maps.get((MapOwner::Snapshot(source), range.chunk())) {
             return !map.has_any(range);
         }
         if !self.mapping.contains(&source) {
             self.mapping.push(source);
-            let want = Want::List { above: Version::ZERO };
-            self.fetch(source, BlockRange::whole(range.chunk()), Lane::Clone, want, Use::Map);
+            let want = FetchKind::List { above: Version::ZERO };
+            self.fetch(
+                source,
+                BlockRange::full_chunk(range.chunk()),
+                Lane::Clone,
+                want,
+                FetchConsumer::Map,
+            );
         }
         false
     }
 
     /// Delivers the result of a completed fetch to its consumer.
-    pub(super) fn fetched(&mut self, id: FetchId, fetched: Fetched) {
+    pub(super) fn handle_fetch_result(&mut self, id: FetchId, fetched: FetchResult) {
         let Some((source, range, what)) = self.uses.remove(&id) else {
             return;
         };
         match (what, fetched) {
-            (Use::Walk(id), fetched) => {
+            (FetchConsumer::Walk(id), fetched) => {
                 let mut walk = self.resume(id);
                 match (fetched, &mut walk.goal) {
-                    (Fetched::Blocks(blocks), _) => walk.fill(range, &blocks),
-                    (Fetched::List(lower), Goal::Status(runs)) => *runs = overlay(runs, &lower),
-                    (Fetched::List(runs), _) => {
+                    (FetchResult::Blocks(blocks), _) => walk.fill(range, &blocks),
+                    (FetchResult::List(lower), WalkGoal::Status(runs)) => *runs = overlay(runs, &lower),
+                    (FetchResult::List(runs), _) => {
                         return self
                             .results
-                            .push_back((walk.owner, Walked::Done(Ok(Outcome::Listed(runs)))));
+                            .push_back((walk.owner, WalkOutcome::Done(Ok(Outcome::Listed(runs)))));
                     }
                 }
-                self.go_on(id, walk);
+                self.advance(id, walk);
             }
-            (Use::Miss, Fetched::Blocks(blocks)) => self.miss_fetched(source, range, blocks),
-            (Use::Map, Fetched::List(runs)) => {
+            (FetchConsumer::Miss, FetchResult::Blocks(blocks)) => self.miss_fetched(source, range, blocks),
+            (FetchConsumer::Map, FetchResult::List(runs)) => {
                 let mut map = ChunkMap::default();
                 map.add_listed(&runs);
-                self.maps.insert((Mapped::Snapshot(source), range.chunk()), map);
+                self.maps.insert((MapOwner::Snapshot(source), range.chunk()), map);
                 self.mapping.retain(|other| *other != source);
             }
-            (Use::Miss | Use::Map, _) => unreachable!("a fetch finds what it wants"),
+            (FetchConsumer::Miss | FetchConsumer::Map, _) => unreachable!("a fetch finds what it wants"),
         }
     }
 
@@ -316,7 +322,7 @@ impl Reader {
                 true => walk.fill(range, &blocks),
                 false => self.read_exactly(id, &mut walk, range),
             }
-            self.go_on(id, walk);
+            self.advance(id, walk);
         }
         if is_good {
             self.cache.insert(source, range, blocks);
@@ -338,9 +344,9 @@ impl Walk {
     /// Returns whether unresolved blocks remain, so that the next level of the chain must be read.
     fn is_open(&self) -> bool {
         match &self.goal {
-            Goal::Blocks(blocks) => blocks.iter().any(Block::is_unwritten),
-            Goal::Status(runs) => runs.iter().any(|(_, kind)| *kind == Listed::Nothing),
-            Goal::Changes(_) => true,
+            WalkGoal::Blocks(blocks) => blocks.iter().any(Block::is_unwritten),
+            WalkGoal::Status(runs) => runs.iter().any(|(_, kind)| *kind == BlockChange::Unchanged),
+            WalkGoal::Changes(_) => true,
         }
     }
 
@@ -353,21 +359,21 @@ impl Walk {
             .saturating_sub(self.range.volume_block(0));
         let within = left.min(self.range.count().into()) as u32;
         match &mut self.goal {
-            Goal::Blocks(blocks) => {
+            WalkGoal::Blocks(blocks) => {
                 let beyond = blocks[within as usize..]
                     .iter_mut()
                     .filter(|block| block.is_unwritten());
                 beyond.for_each(|block| *block = Block::without_data(Content::Zero));
             }
-            Goal::Status(runs) => *runs = overlay(runs, &[(within, Listed::Nothing)]),
-            Goal::Changes(_) => return Some(self.range),
+            WalkGoal::Status(runs) => *runs = overlay(runs, &[(within, BlockChange::Unchanged)]),
+            WalkGoal::Changes(_) => return Some(self.range),
         }
         BlockRange::new(self.range.chunk(), self.range.start(), within)
     }
 
     /// Returns the indices, relative to `range`, of the blocks that are still unresolved.
     fn needed(&self, range: BlockRange) -> Vec<usize> {
-        let (Goal::Blocks(blocks), Some(both)) = (&self.goal, range.intersection(&self.range)) else {
+        let (WalkGoal::Blocks(blocks), Some(both)) = (&self.goal, range.intersection(&self.range)) else {
             return Vec::new();
         };
         let open = (both.start()..both.end()).filter(|at| blocks[(at - self.range.start()) as usize].is_unwritten());
@@ -378,7 +384,7 @@ impl Walk {
     fn fill(&mut self, range: BlockRange, stored: &[Block]) {
         let needed = self.needed(range);
         let encryption = &self.chain.levels[self.depth - 1].encryption;
-        let Goal::Blocks(blocks) = &mut self.goal else {
+        let WalkGoal::Blocks(blocks) = &mut self.goal else {
             unreachable!("only reads fetch blocks")
         };
         for run in needed.chunk_by(|a, b| a + 1 == *b) {
@@ -397,21 +403,23 @@ impl Walk {
 
     fn result(&self) -> Result<Outcome, OpError> {
         match &self.goal {
-            Goal::Blocks(_) if matches!(self.chain.end, ChainEnd::Gone(_)) && self.is_open() => Err(OpError::Damaged),
-            Goal::Blocks(blocks) if blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
-            Goal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
-            Goal::Status(runs) => {
-                let rest = if self.chain.end != ChainEnd::Whole {
-                    Listed::Data
+            WalkGoal::Blocks(_) if matches!(self.chain.end, ChainEnd::Gone(_)) && self.is_open() => {
+                Err(OpError::Damaged)
+            }
+            WalkGoal::Blocks(blocks) if blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
+            WalkGoal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
+            WalkGoal::Status(runs) => {
+                let rest = if self.chain.end != ChainEnd::Complete {
+                    BlockChange::Data
                 } else {
-                    Listed::Hole
+                    BlockChange::Hole
                 };
                 let runs = overlay(runs, &[(self.range.count(), rest)]).into_iter();
                 Ok(Outcome::Status(
-                    runs.map(|(count, kind)| (count, kind == Listed::Data)).collect(),
+                    runs.map(|(count, kind)| (count, kind == BlockChange::Data)).collect(),
                 ))
             }
-            Goal::Changes(_) => unreachable!("the chain of a snapshot begins with the snapshot"),
+            WalkGoal::Changes(_) => unreachable!("the chain of a snapshot begins with the snapshot"),
         }
     }
 }

@@ -9,13 +9,13 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::ids::{ChunkIndex, Layer, Version};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 use cairn_proto::planted::Planted;
-use cairn_proto::replication::{Listed, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
+use cairn_proto::replication::{BlockChange, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use super::blocks::{Block, ChunkMap, between, split};
 use super::fetch::{Lane, SourceKey};
-use super::reader::{Chain, Goal, Level, Mapped, Reader, Walked};
+use super::reader::{Chain, Level, MapOwner, Reader, WalkGoal, WalkOutcome};
 use crate::core::api::{ChainEnd, DiskKind, MetaCall, MetaRequestId, Source, VolumeHandle};
 use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_TIMEOUT, SOURCES_INTERVAL};
 
@@ -33,15 +33,15 @@ pub(super) enum Ticket {
 }
 
 /// An action that the resolver asks the client core to perform.
-pub(in crate::core) enum Step {
+pub(in crate::core) enum ResolverAction {
     /// Submit this operation to the clone's coordinator or probe.
     Head(OpToken, Operation),
     /// Return this result, already decrypted, to the volume layer.
     Done(OpToken, Result<Outcome, OpError>),
     /// Return these decrypted origin blocks, a prefix of the range, to the coordinator.
     Origin(OriginRead, BlockRange, Option<OriginBlocks>),
-    /// Send this request to the metadata servers, and store its id in [`Resolver::asked`].
-    Ask(MetaCall),
+    /// Send this request to the metadata servers, and store its id in [`Resolver::meta_request`].
+    QueryMeta(MetaCall),
 }
 
 /// The event that a resolver task is waiting for.
@@ -68,12 +68,12 @@ pub(in crate::core) struct Resolver {
     /// Bitmaps of written blocks that are being loaded, each with the writes completed since its request.
     filling: BTreeMap<ChunkIndex, ChunkMap>,
     /// Id of the metadata request in flight, if any.
-    pub(super) asked: Option<MetaRequestId>,
-    answered_at: Option<Time>,
+    pub(super) meta_request: Option<MetaRequestId>,
+    responded_at: Option<Time>,
     is_urgent: bool,
     /// Whether a task waits for the key of a snapshot in the chain, or for a missing origin.
     needs_sources: bool,
-    steps: VecDeque<Step>,
+    steps: VecDeque<ResolverAction>,
 }
 
 impl Resolver {
@@ -87,8 +87,8 @@ impl Resolver {
                 chain: None,
                 tasks: BTreeMap::new(),
                 filling: BTreeMap::new(),
-                asked: None,
-                answered_at: None,
+                meta_request: None,
+                responded_at: None,
                 is_urgent: false,
                 needs_sources: false,
                 steps: VecDeque::new(),
@@ -96,10 +96,11 @@ impl Resolver {
         })
     }
 
-    pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
+    pub(in crate::core) fn poll(&mut self, now: Time) -> Option<ResolverAction> {
         if self.timeout().is_some_and(|at| at <= now) {
-            let with_keys = self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.end != ChainEnd::Whole);
-            return Some(Step::Ask(MetaCall::Sources {
+            let with_keys =
+                self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.end != ChainEnd::Complete);
+            return Some(ResolverAction::QueryMeta(MetaCall::Sources {
                 snapshot: self.snapshot,
                 with_keys,
             }));
@@ -109,7 +110,7 @@ impl Resolver {
 
     /// Returns the time at which to fetch the snapshot chain again; `None` if no request is needed or one is in flight.
     pub(in crate::core) fn timeout(&self) -> Option<Time> {
-        if self.asked.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
+        if self.meta_request.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
             return None;
         }
         let pause = if self.is_urgent || self.needs_sources {
@@ -117,16 +118,16 @@ impl Resolver {
         } else {
             SOURCES_INTERVAL
         };
-        Some(self.answered_at.map_or(Time::ZERO, |at| at + pause))
+        Some(self.responded_at.map_or(Time::ZERO, |at| at + pause))
     }
 
-    pub(super) fn ask_soon(&mut self) {
+    pub(super) fn refresh_soon(&mut self) {
         self.is_urgent = true;
     }
 
     /// Records that the metadata request has completed or failed.
-    pub(super) fn answered(&mut self, now: Time, is_ok: bool) {
-        (self.asked, self.answered_at) = (None, Some(now));
+    pub(super) fn finish_request(&mut self, now: Time, is_ok: bool) {
+        (self.meta_request, self.responded_at) = (None, Some(now));
         self.is_urgent = !is_ok && (self.is_urgent || self.chain.is_none());
     }
 
@@ -152,7 +153,7 @@ impl Resolver {
     fn is_flat(&self) -> bool {
         self.chain
             .as_ref()
-            .is_some_and(|chain| chain.levels.is_empty() && chain.end == ChainEnd::Whole)
+            .is_some_and(|chain| chain.levels.is_empty() && chain.end == ChainEnd::Complete)
     }
 
     /// Replaces the snapshot chain with the one from the metadata servers, and restarts the affected tasks.
@@ -172,11 +173,11 @@ impl Resolver {
                 has_origin,
                 while_public: source.capability.while_public,
             };
-            let told = std::mem::take(&mut source.encryption);
+            let reported = std::mem::take(&mut source.encryption);
             let known = self.levels().iter().find(|level| level.source.volume == key.volume);
             let encryption = known
                 .filter(|level| !level.encryption.lacks_key())
-                .map_or(told, |level| level.encryption.clone());
+                .map_or(reported, |level| level.encryption.clone());
             levels.push(Level {
                 source: key,
                 size: source.size,
@@ -204,7 +205,7 @@ impl Resolver {
     /// sole writer.
     pub(super) fn reset(&mut self, reader: &mut Reader) {
         reader.cancel(self.handle);
-        reader.maps.retain(|(of, _)| *of != Mapped::Head(self.handle));
+        reader.maps.retain(|(of, _)| *of != MapOwner::Head(self.handle));
         self.tasks.clear();
         self.needs_sources = false;
         self.filling.clear();
@@ -237,16 +238,18 @@ impl Resolver {
         let range = operation.range();
         let token = match ticket {
             _ if self.chain.is_none() => return self.wait(ticket, operation, Stage::Sources),
-            Ticket::Origin(read) if self.is_flat() => return self.steps.push_back(Step::Origin(read, range, None)),
-            Ticket::Op(token) if self.is_flat() => return self.steps.push_back(Step::Head(token, operation)),
+            Ticket::Origin(read) if self.is_flat() => {
+                return self.steps.push_back(ResolverAction::Origin(read, range, None));
+            }
+            Ticket::Op(token) if self.is_flat() => return self.steps.push_back(ResolverAction::Head(token, operation)),
             Ticket::Op(token) if self.snapshot.is_none() => token,
-            _ => return self.ask_chain(reader, ticket, operation, None),
+            _ => return self.walk_chain(reader, ticket, operation, None),
         };
         let for_head = match operation {
             // The bitmap would miss a newer holder's writes, so the members must still confirm this holder (rule 17).
             Operation::Read { .. } if may_use_map && self.is_unwritten(reader, range) => Operation::Confirm { range },
             Operation::ReadAhead { .. } if self.is_unwritten(reader, range) => {
-                return self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
+                return self.steps.push_back(ResolverAction::Done(token, Ok(Outcome::Skipped)));
             }
             Operation::Status { .. } => Operation::List {
                 range,
@@ -256,7 +259,7 @@ impl Resolver {
             _ => operation.clone(),
         };
         self.wait(ticket, operation, Stage::Head);
-        self.steps.push_back(Step::Head(token, for_head));
+        self.steps.push_back(ResolverAction::Head(token, for_head));
     }
 
     /// Returns whether the clone's bitmap shows no written block in `range`. If the bitmap is not cached, returns
@@ -272,7 +275,7 @@ impl Resolver {
             return false;
         }
         let chunk = range.chunk();
-        if let Some(map) = reader.maps.get((Mapped::Head(self.handle), chunk)) {
+        if let Some(map) = reader.maps.get((MapOwner::Head(self.handle), chunk)) {
             return !map.has_any(range);
         }
         let has_origin = self
@@ -282,11 +285,11 @@ impl Resolver {
         if has_origin && self.filling.len() < MAP_FILLS_MAX && !self.filling.contains_key(&chunk) {
             self.filling.insert(chunk, ChunkMap::default());
             let list = Operation::List {
-                range: BlockRange::whole(chunk),
+                range: BlockRange::full_chunk(chunk),
                 above: Version::ZERO,
             };
             self.steps
-                .push_back(Step::Head(OpToken(FILL_TOKENS + u64::from(chunk.0)), list));
+                .push_back(ResolverAction::Head(OpToken(FILL_TOKENS + u64::from(chunk.0)), list));
         }
         false
     }
@@ -299,7 +302,7 @@ impl Resolver {
             Ok(Outcome::Listed(runs)) => map.add_listed(&runs),
             _ => map.add(0..BLOCKS_PER_CHUNK),
         }
-        reader.maps.insert((Mapped::Head(self.handle), chunk), map);
+        reader.maps.insert((MapOwner::Head(self.handle), chunk), map);
     }
 
     /// Handles the result of an operation of the clone's coordinator or probe. Read data must already be decrypted.
@@ -309,12 +312,12 @@ impl Resolver {
         }
         let ticket = Ticket::Op(token);
         let Some((operation, stage)) = self.tasks.remove(&ticket) else {
-            return self.steps.push_back(Step::Done(token, result));
+            return self.steps.push_back(ResolverAction::Done(token, result));
         };
         let range = operation.range();
         // Updating the bitmap now is early enough: no read of these blocks runs before the write has ended (rule 15).
         if !operation.is_read() {
-            let map = reader.maps.get((Mapped::Head(self.handle), range.chunk()));
+            let map = reader.maps.get((MapOwner::Head(self.handle), range.chunk()));
             if let Some(map) = map.or(self.filling.get_mut(&range.chunk())) {
                 map.add(range.start()..range.end());
             }
@@ -322,17 +325,17 @@ impl Resolver {
         let needs_origin = matches!(operation, Operation::Read { .. } | Operation::Status { .. });
         match result {
             Ok(_) if needs_origin && stage == Stage::OutdatedHead => self.begin(reader, ticket, operation, false),
-            Ok(outcome) if needs_origin => self.ask_chain(reader, ticket, operation, Some(outcome)),
+            Ok(outcome) if needs_origin => self.walk_chain(reader, ticket, operation, Some(outcome)),
             // Only a read-ahead gets here. It is skipped if it needs the origin, which might make it wait.
             Ok(Outcome::Read(read)) if read.blocks.iter().any(|block| block.content == Content::Absent) => {
-                self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
+                self.steps.push_back(ResolverAction::Done(token, Ok(Outcome::Skipped)));
             }
-            result => self.steps.push_back(Step::Done(token, result)),
+            result => self.steps.push_back(ResolverAction::Done(token, result)),
         }
     }
 
     /// Starts a walk through the snapshot chain, to resolve the blocks that the clone's own result `head` lacks.
-    fn ask_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
+    fn walk_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
         let mut range = operation.range();
         let lane = match ticket {
             Ticket::Op(_) if self.snapshot.is_some() => Lane::Snapshot,
@@ -345,16 +348,16 @@ impl Resolver {
                     let discarded = read.blocks.iter_mut().filter(|block| block.content == Content::Absent);
                     discarded.for_each(|block| *block = BlockState::ABSENT);
                 }
-                Goal::Blocks(split(&read.blocks, &read.bytes))
+                WalkGoal::Blocks(split(&read.blocks, &read.bytes))
             }
             (Operation::Read { .. }, _) => {
                 range = between(range, range.start(), range.end().min(range.start() + FRAME_BLOCKS_MAX));
                 let blocks = vec![Block::without_data(Content::Absent); range.count() as usize];
-                Goal::Blocks(blocks)
+                WalkGoal::Blocks(blocks)
             }
-            (Operation::Status { .. }, Some(Outcome::Listed(runs))) => Goal::Status(runs),
-            (Operation::Status { .. }, _) => Goal::Status(vec![(range.count(), Listed::Nothing)]),
-            (Operation::List { above, .. }, _) => Goal::Changes(*above),
+            (Operation::Status { .. }, Some(Outcome::Listed(runs))) => WalkGoal::Status(runs),
+            (Operation::Status { .. }, _) => WalkGoal::Status(vec![(range.count(), BlockChange::Unchanged)]),
+            (Operation::List { above, .. }, _) => WalkGoal::Changes(*above),
             _ => unreachable!("a snapshot is only read, not {operation:?}"),
         };
         self.wait(ticket, operation, Stage::Chain);
@@ -363,20 +366,20 @@ impl Resolver {
     }
 
     /// Handles the result of a walk through the snapshot chain.
-    pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: Walked) {
+    pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: WalkOutcome) {
         let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
-        let Walked::Done(result) = walked else {
+        let WalkOutcome::Done(result) = walked else {
             self.needs_sources = true;
             return self.wait(ticket, operation, Stage::Sources);
         };
         let (read, range) = match ticket {
-            Ticket::Op(token) => return self.steps.push_back(Step::Done(token, result)),
+            Ticket::Op(token) => return self.steps.push_back(ResolverAction::Done(token, result)),
             Ticket::Origin(read) => (read, operation.range()),
         };
         let blocks = match result {
             Ok(Outcome::Read(start)) if start.bytes.is_empty() && range.count() > FRAME_BLOCKS_MAX => {
                 // Query the block status to learn how far the hole extends.
-                return self.ask_chain(reader, ticket, Operation::Status { range }, None);
+                return self.walk_chain(reader, ticket, Operation::Status { range }, None);
             }
             Ok(Outcome::Read(start)) => Some(OriginBlocks::Read(start)),
             Ok(Outcome::Status(runs)) => {
@@ -385,6 +388,6 @@ impl Resolver {
             }
             _ => None,
         };
-        self.steps.push_back(Step::Origin(read, range, blocks));
+        self.steps.push_back(ResolverAction::Origin(read, range, blocks));
     }
 }

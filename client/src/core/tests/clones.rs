@@ -27,7 +27,7 @@ impl Images {
             Message::ReadSnapshot(read) => self.read(read.capability.volume, read.range),
             Message::CollectSnapshot(list) => self.list(list.capability.volume, list.from, list.above),
             Message::Read(read) if read.holder.generation == seal => self.read(OWN, read.range),
-            Message::Collect(list) if list.blocks == Blocks::Shown => self.list(OWN, list.from, list.above),
+            Message::Collect(list) if list.blocks == Blocks::Visible => self.list(OWN, list.from, list.above),
             Message::Write(write) => {
                 let byte = match &write.data {
                     WriteData::Data { bytes, .. } => bytes[0],
@@ -61,12 +61,12 @@ impl Images {
         let data = held
             .filter(|byte| ![0, DAMAGED].contains(byte))
             .flat_map(|byte| [byte; BLOCK_BYTES]);
-        Message::ReadAnswer(ReadAnswer {
+        Message::ReadAnswer(ReadResponse {
             blocks: (range.start()..range.end())
                 .map(|block| self.state(volume, block))
                 .collect(),
             bytes: vec![data.collect()],
-            ..ReadAnswer::default()
+            ..ReadResponse::default()
         })
     }
 
@@ -376,7 +376,7 @@ fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     bench.read(1, 0);
     assert_eq!(bench.listed(STATUS), "xxx.xxx");
     assert!(bench.replies.is_empty());
-    (bench.chain, bench.end) = (vec![MIDDLE, GOLDEN], ChainEnd::Whole);
+    (bench.chain, bench.end) = (vec![MIDDLE, GOLDEN], ChainEnd::Complete);
     bench.pass(SECOND);
     assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(pieces)) if pieces[0][0] == 1));
 }

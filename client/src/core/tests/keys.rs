@@ -49,7 +49,7 @@ fn a_scan_into_a_growth_needs_no_metadata_server() {
         bench.read(op, (3 << 30) + op * BLOCK_BYTES as u64);
         assert!(bench.replies[&OpId(op)].is_ok());
     }
-    assert!(bench.core.take_ahead_bytes().used > 0);
+    assert!(bench.core.take_read_ahead_bytes().used > 0);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn an_attachment_that_gets_no_new_capability_ends() {
     for mut bench in [superseded, deleted] {
         bench.rotate();
         bench.pass(Duration::from_secs(1));
-        assert!(bench.core.is_over(V) && bench.conns.is_empty());
+        assert!(bench.core.has_ended(V) && bench.conns.is_empty());
     }
 }
 

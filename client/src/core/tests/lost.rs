@@ -60,9 +60,9 @@ fn nobody_asks_where_a_device_is_that_no_group_names_any_more() {
         recovering: false,
         revision: Revision(0),
         id,
-        give_way: false,
+        should_release: false,
         generation: Default::default(),
-        look: true,
+        should_refresh: true,
     };
     bench.tell(Event::Advice(ids.map(advice).collect()));
     assert!(

@@ -1,7 +1,7 @@
 //! A volume that another client holds, and what may be done to it without their noticing.
 
 use super::*;
-use crate::fencing::api::{Arrival, ClaimMode, Plug, SessionId};
+use crate::fencing::api::{Arrival, ClaimMode, PlugPolicy, SessionId};
 
 impl Bench {
     /// Another client has written to the first block, and holds the volume.
@@ -135,7 +135,7 @@ fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() 
     bench.write(1, 0);
     let arrival = Arrival {
         guest: Default::default(),
-        mode: ClaimMode::Device(Plug::ReadOnly),
+        mode: ClaimMode::Device(PlugPolicy::ReadOnly),
         turn: Default::default(),
         is_marked: false,
         rings: None,

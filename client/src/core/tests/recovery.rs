@@ -32,7 +32,7 @@ impl Default for Metadata {
 }
 
 impl Metadata {
-    pub(super) fn described(&self) -> Described {
+    pub(super) fn described(&self) -> SizedDescriptor {
         let root = ClusterKey([0; 32]).root();
         let descriptor = Descriptor::sign(
             &root,
@@ -41,7 +41,7 @@ impl Metadata {
             (Default::default(), Revision(self.revision)),
             &[],
         );
-        Described {
+        SizedDescriptor {
             descriptor,
             size: self.size,
         }
@@ -49,7 +49,7 @@ impl Metadata {
 
     pub(super) fn refusal(&mut self, question: &MetaCall, is_taken: bool) -> Option<MetaError> {
         match question {
-            MetaCall::Holding(_) => {
+            MetaCall::ReportHolder(_) => {
                 self.reports_missing = self.reports_missing.saturating_sub(1);
                 is_taken.then_some(MetaError::Superseded(Generation::MAX))
             }
@@ -110,9 +110,9 @@ impl Bench {
         let revision = Revision(self.metadata.revision);
         self.tell(Event::Advice(vec![Advice {
             id,
-            give_way: false,
+            should_release: false,
             generation: Default::default(),
-            look: true,
+            should_refresh: true,
             recovering: false,
             revision,
         }]));
@@ -218,9 +218,9 @@ fn a_holder_reports_once_and_keeps_its_generation() {
     let reports: Vec<_> = bench
         .asked
         .iter()
-        .filter(|it| matches!(it, MetaCall::Holding(_)))
+        .filter(|it| matches!(it, MetaCall::ReportHolder(_)))
         .collect();
-    let [MetaCall::Holding(holding)] = reports[..] else {
+    let [MetaCall::ReportHolder(holding)] = reports[..] else {
         panic!("{reports:?}")
     };
     assert!(
@@ -269,10 +269,10 @@ fn only_the_new_servers_can_fence_a_holder_that_knows_of_them() {
     bench.generation = 2;
     bench.show_recovery();
     bench.advise();
-    assert!(!bench.core.is_over(V));
+    assert!(!bench.core.has_ended(V));
     bench.holder = true;
     bench.begin_recovery();
-    assert!(bench.core.is_over(V));
+    assert!(bench.core.has_ended(V));
 }
 
 #[test]
@@ -294,10 +294,10 @@ fn a_grant_of_replaced_servers_ends_if_the_recovered_holder_has_a_lower_generati
     bench.generation = 7;
     bench.write(1, 0);
     bench.begin_recovery();
-    assert!(!bench.core.is_over(V));
+    assert!(!bench.core.has_ended(V));
     (bench.generation, bench.holder) = (3, true);
     bench.finish_recovery();
-    assert!(bench.core.is_over(V));
+    assert!(bench.core.has_ended(V));
 }
 
 #[test]
@@ -338,7 +338,7 @@ fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name
         request,
         is_probe: false,
     });
-    let granted = GuestEvent::Ruled(Ok(Ruling {
+    let granted = GuestEvent::Ruling(Ok(Ruling {
         verdict: Verdict::Granted,
         turn,
         held: Generation::new(1),

@@ -125,15 +125,15 @@ fn what_an_attachment_has_asked_for_is_not_answered_to_the_next_one() {
     let mut theirs = ours.clone();
     theirs.limits.requests_in_flight = 1;
     let mut shared = Device::new(device(1), Time::ZERO);
-    shared.greet(ConnId(1), &ours, &theirs).unwrap();
+    shared.accept_hello(ConnId(1), &ours, &theirs).unwrap();
     let other = VolumeHandle(2);
     for (volume, correlation) in [(V, 1), (V, 2), (other, 3)] {
         let request = envelope(Correlation(correlation), Class::Guest, Message::Ping(Empty));
         shared.admit(Time::ZERO, Some((volume, RequestId(correlation))), &request);
     }
     shared.forget(V);
-    let answered = shared.answered(Time::ZERO, Correlation(1)).unwrap();
-    assert_eq!(answered.asker, None);
+    let answered = shared.complete_request(Time::ZERO, Correlation(1)).unwrap();
+    assert_eq!(answered.requester, None);
     let next = shared.next_queued(Time::ZERO).unwrap();
     assert_eq!(next.correlation, Correlation(3), "the second is not sent any more");
 }

@@ -92,9 +92,9 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
         recovering: false,
         revision: Revision(0),
         id: VolumeId(5),
-        give_way: true,
+        should_release: true,
         generation: Default::default(),
-        look,
+        should_refresh: look,
     };
     bench.tell(Event::Advice(vec![advice(false)]));
     assert!(bench.asked.is_empty() && !bench.closed, "a guest gives way to nobody");
@@ -176,9 +176,9 @@ fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenc
         recovering: false,
         revision: Revision(0),
         id: VolumeId(5),
-        give_way: true,
+        should_release: true,
         generation: Default::default(),
-        look: false,
+        should_refresh: false,
     }]));
     assert!(bench.closed);
 

@@ -23,7 +23,10 @@ impl Bench {
     }
 
     fn told(&self) -> Option<TableRevision> {
-        let Some(MetaCall::Detach { told, .. }) = self.asked.last() else {
+        let Some(MetaCall::Detach {
+            table_revision: told, ..
+        }) = self.asked.last()
+        else {
             panic!("{:?}", self.asked)
         };
         *told

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::Volume;
 use super::handle::Message;
 use crate::driver::OpenError;
-use crate::frontend::{Base, disk_id};
+use crate::frontend::{BaseRelation, disk_id};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 /// A query for the blocks of a volume or snapshot that have changed since another snapshot. See
@@ -18,7 +18,7 @@ pub struct Changes<'a> {
     above: Version,
     /// The base snapshot, opened if the volume does not descend from it. Its blocks with versions higher than `above`
     /// also count as changed.
-    other_line: Option<Volume>,
+    other_branch: Option<Volume>,
 }
 
 impl Volume {
@@ -28,9 +28,9 @@ impl Volume {
     /// [`OpenError::NotFound`]; [`OpenError::MarkUnusable`] for a bookmark from which this disk does not descend; or
     /// the metadata servers are unreachable.
     pub async fn changes_since(&self, name: &str) -> Result<Changes<'_>, OpenError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.usage.address.send(Message::ListBases(reply));
-        let bases = answer
+        let bases = receiver
             .await
             .map_err(|_| OpenError::Unreachable("the client is busy or ends".to_string()))??;
         let since = format!("{}@{name}", bases.volume);
@@ -41,15 +41,15 @@ impl Volume {
             .map(|(_, base)| *base)
         {
             None => return Err(OpenError::NotFound(since)),
-            Some(Base::Unusable) => {
-                let words = format!(
+            Some(BaseRelation::Unusable) => {
+                let message = format!(
                     "`{}` does not descend from the bookmark `{since}`: make a full backup",
                     self.name()
                 );
-                return Err(OpenError::MarkUnusable(words));
+                return Err(OpenError::MarkUnusable(message));
             }
-            Some(Base::Ancestor(cut)) => (cut, None),
-            Some(Base::OtherLine(layer, parted)) => {
+            Some(BaseRelation::Ancestor(cut)) => (cut, None),
+            Some(BaseRelation::OtherBranch(layer, parted)) => {
                 let other = self.client.open(&since).await?;
                 if disk_id(&other.description) != (self.description.id, Some(layer)) {
                     return Err(OpenError::NotFound(since));
@@ -60,7 +60,7 @@ impl Volume {
         Ok(Changes {
             volume: self,
             above,
-            other_line,
+            other_branch: other_line,
         })
     }
 
@@ -81,7 +81,7 @@ impl Changes<'_> {
     /// See [`VolumeError`].
     pub async fn list(&self, offset: u64, length: u64) -> Result<Vec<StatusExtent>, VolumeError> {
         let own = self.volume.written_above(offset, length, self.above).await?;
-        let Some(other) = self.other_line.as_ref().filter(|other| offset < other.size().0) else {
+        let Some(other) = self.other_branch.as_ref().filter(|other| offset < other.size().0) else {
             return Ok(own);
         };
         let listed: u64 = own.iter().map(|extent| extent.length).sum();
@@ -91,7 +91,7 @@ impl Changes<'_> {
 
     /// Closes the base snapshot, if this query had to open it, and waits until it counts as closed.
     pub async fn close(self) {
-        if let Some(other) = self.other_line {
+        if let Some(other) = self.other_branch {
             other.close().await;
         }
     }

@@ -16,16 +16,16 @@ use crate::volume::api::{VolumeError, VolumeReply};
 
 /// The guest identity under which a library client uses its volumes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Program {
+pub(super) enum GuestIdentity {
     /// An administrative command, which has no guest name and takes only volumes that are not in use.
     Command,
     /// A random guest name that ends with the client. Leaving a volume in any way unregisters the guest.
-    Drawn(GuestName),
+    Random(GuestName),
     /// A stable guest name under which the program may restart. Only `close` unregisters the guest.
     Named(GuestName),
 }
 
-type OpenReply = oneshot::Sender<Result<(Usage, VolumeDescription), OpenError>>;
+type OpenReply = oneshot::Sender<Result<(UsageGuard, VolumeDescription), OpenError>>;
 type BasesReply = oneshot::Sender<Result<Bases, MetaError>>;
 
 /// A message from a `Volume` to its frontend, other than an I/O operation.
@@ -39,21 +39,21 @@ pub(super) enum Message {
 /// A guard for the library's use of a volume. Dropping it leaves the volume, even if it is dropped inside an `open`
 /// result that is never received.
 #[derive(Debug)]
-pub(super) struct Usage {
+pub(super) struct UsageGuard {
     pub(super) address: Address,
     closer: Option<oneshot::Sender<()>>,
 }
 
-impl Usage {
+impl UsageGuard {
     /// Leaves the volume. The returned receiver completes when the attachment is released.
     pub(super) fn end(mut self) -> oneshot::Receiver<()> {
-        let (closer, answer) = oneshot::channel();
+        let (closer, result) = oneshot::channel();
         self.closer = Some(closer);
-        answer
+        result
     }
 }
 
-impl Drop for Usage {
+impl Drop for UsageGuard {
     fn drop(&mut self) {
         self.address.send(Message::Leave(self.closer.take()));
     }
@@ -63,7 +63,7 @@ impl Drop for Usage {
 /// learn that the client is shutting down.
 pub(super) struct Handle {
     name: String,
-    program: Program,
+    program: GuestIdentity,
     is_read_only: bool,
     opener: Option<OpenReply>,
     /// The opened volume's description, until it is returned to the caller of `open`.
@@ -73,7 +73,7 @@ pub(super) struct Handle {
 }
 
 impl Handle {
-    pub(super) fn new(name: &str, program: Program, is_read_only: bool, opener: OpenReply) -> Handle {
+    pub(super) fn new(name: &str, program: GuestIdentity, is_read_only: bool, opener: OpenReply) -> Handle {
         Handle {
             name: name.to_string(),
             program,
@@ -87,29 +87,29 @@ impl Handle {
 
     fn begin(&self, cx: &mut Context<'_>) {
         let (name, mode) = match self.program {
-            Program::Command => (GuestName::NONE, ClaimMode::Command),
-            Program::Drawn(name) | Program::Named(name) => (name, ClaimMode::Direct),
+            GuestIdentity::Command => (GuestName::NONE, ClaimMode::Command),
+            GuestIdentity::Random(name) | GuestIdentity::Named(name) => (name, ClaimMode::Direct),
         };
         let guest = Guest {
             name,
-            words: format!("process {}", std::process::id()),
+            description: format!("process {}", std::process::id()),
             ..Guest::default()
         };
         cx.begin_session(guest, mode, None);
     }
 
-    fn answer_opener(&mut self, answer: Result<(Usage, VolumeDescription), OpenError>) {
+    fn reply_to_opener(&mut self, result: Result<(UsageGuard, VolumeDescription), OpenError>) {
         if let Some(opener) = self.opener.take() {
-            drop(opener.send(answer));
+            drop(opener.send(result));
         }
     }
 
     fn end(&self, cx: &mut Context<'_>, closer: Option<oneshot::Sender<()>>) -> Flow {
-        if closer.is_some() || !matches!(self.program, Program::Named(_)) {
-            cx.end_session(Departure::Goodbye);
+        if closer.is_some() || !matches!(self.program, GuestIdentity::Named(_)) {
+            cx.end_session(Departure::Clean);
         }
         if let Some(closer) = closer {
-            cx.leave_and_tell(closer);
+            cx.leave_and_notify(closer);
         }
         Flow::Close
     }
@@ -129,10 +129,10 @@ impl Frontend for Handle {
                 self.opened = Some(volume);
             }
             Event::Described(Err(error)) | Event::Opened(Err(error)) => {
-                self.answer_opener(Err(error));
+                self.reply_to_opener(Err(error));
                 return Flow::Close;
             }
-            Event::Request(_, waiter) if cx.is_draining() => waiter.tell(Err(VolumeError::Shutdown)),
+            Event::Request(_, waiter) if cx.is_draining() => waiter.complete(Err(VolumeError::Shutdown)),
             // The library's semaphores already apply backpressure, so there is no need to check `has_room`.
             Event::Request(op, waiter) => cx.submit(Tag(self.waiters.insert(waiter)), op, self.is_read_only),
             Event::Message(message) => match *message.downcast().expect("only its volume has its address") {
@@ -144,7 +144,7 @@ impl Frontend for Handle {
                     }
                 }
             },
-            Event::Bases(tag, answer) => drop(self.listers.remove(tag.0).send(answer)),
+            Event::Bases(tag, result) => drop(self.listers.remove(tag.0).send(result)),
             Event::Close(_) => return self.end(cx, None),
             Event::Turn | Event::Resume | Event::Tick | Event::Listed(_) | Event::HandedOver | Event::Device(_) => {}
         }
@@ -154,13 +154,13 @@ impl Frontend for Handle {
         if let Some(volume) = self.opened.take_if(|_| cx.is_open()) {
             let address = cx.address();
             let closer = None;
-            self.answer_opener(Ok((Usage { address, closer }, *volume)));
+            self.reply_to_opener(Ok((UsageGuard { address, closer }, *volume)));
         }
         Flow::Wait
     }
 
     fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
-        self.waiters.remove(tag.0).tell(result);
+        self.waiters.remove(tag.0).complete(result);
     }
 
     /// Allows every volume: the program owns the client's credential, so the metadata servers enforce access.

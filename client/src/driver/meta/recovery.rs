@@ -9,38 +9,38 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::incarnation::IncarnationCard;
 
-use super::{Identity, failed, nonsense, refresh};
-use crate::core::api::{Described, Holding, MetaError, MetaReply};
+use super::{Identity, failed, malformed, refresh};
+use crate::core::api::{HolderState, MetaError, MetaReply, SizedDescriptor};
 
 /// Passes the incarnation card from a response to `client`, which adopts it if it is newer.
-pub(super) fn follow(client: &MetaClient, card: &[u8]) {
+pub(super) fn adopt_incarnation(client: &MetaClient, card: &[u8]) {
     if let Some(card) = IncarnationCard::from_bytes(card) {
-        client.hear_of(card);
+        client.observe_incarnation(card);
     }
 }
 
 pub(super) fn descriptor(bytes: &[u8]) -> Result<Descriptor, MetaError> {
-    Descriptor::decode(&mut Reader::new(bytes)).map_err(|_| nonsense("descriptor"))
+    Descriptor::decode(&mut Reader::new(bytes)).map_err(|_| malformed("descriptor"))
 }
 
 /// Reports to recovering metadata servers that this client holds a volume.
 pub(super) async fn report_holding(
     client: &MetaClient,
     identity: &Identity,
-    holding: &Holding,
+    holding: &HolderState,
 ) -> Result<MetaReply, MetaError> {
     let mut capability = Vec::new();
     holding.capability.encode(&mut capability);
     let request = internal::ReportHoldingRequest {
         capability,
         client_id: identity.client.0.to_vec(),
-        address: identity.words.clone(),
+        address: identity.description.clone(),
         repair_worker: holding.is_repair_worker,
         volume: Some((&holding.volume).into()),
     };
     let ours = holding.capability.generation;
     match client.report_holding(request).await {
-        Ok(_) => Ok(MetaReply::Noted),
+        Ok(_) => Ok(MetaReply::HolderRecorded),
         Err(error) if error.code == Code::StaleGeneration => Err(MetaError::Superseded(ours.next().unwrap_or(ours))),
         Err(error) => Err(failed(error)),
     }
@@ -56,7 +56,7 @@ pub(super) async fn describe_key(
 ) -> Result<MetaReply, MetaError> {
     let MetaReply::Attached {
         grant,
-        described,
+        descriptor: described,
         lineage,
         groups,
         devices,
@@ -74,7 +74,7 @@ pub(super) async fn describe_key(
             devices,
             generation,
             ..
-        } if generation == grant.generation => (Described { descriptor, size }, lineage, groups, devices),
+        } if generation == grant.generation => (SizedDescriptor { descriptor, size }, lineage, groups, devices),
         MetaReply::Refreshed {
             descriptor: None,
             generation,
@@ -97,11 +97,11 @@ pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
     if volume.key.as_ref().is_none_or(|key| !key.wrapped.is_empty()) {
         return Ok(());
     }
-    let words = format!(
+    let message = format!(
         "volume `{}` has no key since a recovery: close it and open it again",
         volume.name
     );
-    Err(MetaError::KeyUnavailable(words))
+    Err(MetaError::KeyUnavailable(message))
 }
 
 /// Records whether a status report was answered by servers of another cluster or with another root key. Logs an error

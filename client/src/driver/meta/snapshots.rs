@@ -5,7 +5,7 @@ use cairn_proto::ids::{Layer, Version, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_proto::views::ViewTable;
 
-use super::{Identity, OpenError, capability, description, devices, failed, group_configs, nonsense, recovery};
+use super::{Identity, OpenError, capability, description, devices, failed, group_configs, malformed, recovery};
 use crate::core::api::{ChainEnd, DiskKind, Encryption, MetaError, MetaReply, Source, VolumeDescription};
 use crate::driver::limits::READING_DEADLINE;
 use crate::driver::unlock::Unlocker;
@@ -14,12 +14,12 @@ use crate::keys::by_id;
 
 /// The relation of a disk to a base snapshot or bookmark, which determines how the changes since that base are listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Base {
+pub enum BaseRelation {
     /// The disk descends from the base, which was taken at this version (its cut).
     Ancestor(Version),
     /// The base is the snapshot with this layer, on another branch of the volume's history. The branches diverged at
     /// this version.
-    OtherLine(Layer, Version),
+    OtherBranch(Layer, Version),
     /// The base is a bookmark on another branch of the volume's history, so changes since it can't be listed.
     Unusable,
 }
@@ -32,7 +32,7 @@ pub struct Bases {
     /// The volume's current name.
     pub volume: String,
     /// Each snapshot or bookmark, with the part of its name after the `@`.
-    pub by_name: Vec<(String, Base)>,
+    pub by_name: Vec<(String, BaseRelation)>,
 }
 
 /// Builds the selector for `VOLUME` or `VOLUME@SNAPSHOT`.
@@ -61,7 +61,7 @@ async fn open(
     let response = client
         .open_snapshot(internal::OpenSnapshotRequest { snapshot: Some(disk) })
         .await?;
-    recovery::follow(client, &response.incarnation);
+    recovery::adopt_incarnation(client, &response.incarnation);
     Ok(response)
 }
 
@@ -122,16 +122,16 @@ pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> 
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
     let size_of_origin = |volume: &admin::Volume| volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes));
-    let mut origin_size = size_of_origin(response.volume.as_ref().ok_or_else(|| nonsense("volume"))?);
+    let mut origin_size = size_of_origin(response.volume.as_ref().ok_or_else(|| malformed("volume"))?);
     if disk.1.is_some() && response.sources.is_empty() {
-        return Err(nonsense("snapshot"));
+        return Err(malformed("snapshot"));
     }
     let mut chain = Vec::new();
     for source in response.sources {
         let volume = source.volume.unwrap_or_default();
         let described = description(&volume)?;
         if source.groups.len() < usize::from(described.layout.group_count(source.size_bytes)) {
-            return Err(nonsense("list of groups"));
+            return Err(malformed("list of groups"));
         }
         let key = if with_keys {
             unlocker.committed(&volume).await?
@@ -157,7 +157,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
 
 pub(super) async fn bases(client: &MetaClient, disk: admin::SnapshotSelector) -> Result<Bases, MetaError> {
     let response = open(client, disk).await.map_err(failed)?;
-    let table = ViewTable::from_bytes(&response.table).map_err(|_| nonsense("table"))?;
+    let table = ViewTable::from_bytes(&response.table).map_err(|_| malformed("table"))?;
     let volume = response.volume.unwrap_or_default();
     let disk = (VolumeId(volume.id), response.snapshot.map(|it| Layer(it.layer)));
     let view = disk.1.unwrap_or(table.head());
@@ -174,16 +174,16 @@ pub(super) async fn bases(client: &MetaClient, disk: admin::SnapshotSelector) ->
     })
 }
 
-fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> Base {
+fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> BaseRelation {
     let parted = since
         .view
         .and_then(|its| table.view(table.common_ancestor(view, Layer(its))?));
     match parted {
-        Some(parted) if since.view == Some(parted.layer.0) => Base::Ancestor(Version::from_bits(since.cut)),
+        Some(parted) if since.view == Some(parted.layer.0) => BaseRelation::Ancestor(Version::from_bits(since.cut)),
         Some(parted) if !since.bookmark && parted.layer != table.head() => {
-            Base::OtherLine(Layer(since.layer), parted.cut)
+            BaseRelation::OtherBranch(Layer(since.layer), parted.cut)
         }
-        _ => Base::Unusable,
+        _ => BaseRelation::Unusable,
     }
 }
 
@@ -192,7 +192,7 @@ fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> Base {
 pub(super) async fn report(client: MetaClient, identity: &Identity, open: &[(VolumeId, Layer)]) {
     let request = internal::ReportReadingRequest {
         client_id: identity.client.0.to_vec(),
-        address: identity.words.clone(),
+        address: identity.description.clone(),
         open: open
             .iter()
             .map(|(volume, layer)| admin::SnapshotKey {

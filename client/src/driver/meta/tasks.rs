@@ -4,13 +4,13 @@
 use cairn_api::{Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClientId, Generation};
 use cairn_proto::qos::Qos;
-use cairn_proto::tasks::TaskAnswer;
+use cairn_proto::tasks::TaskResponse;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{failed, nonsense};
+use super::{failed, malformed};
 use crate::core::api::{Amendment, Lineage, MetaError};
-use crate::driver::limits::{ANSWER_DEADLINE, TASK_BATCHES_MAX};
+use crate::driver::limits::{TASK_BATCHES_MAX, TASK_RESPONSE_DEADLINE};
 use crate::driver::mailbox::{Command, Mailbox};
 
 /// Receives tasks from the metadata leader, and forwards them to the driver thread. At most one batch is in the mailbox
@@ -31,14 +31,14 @@ pub(in crate::driver) async fn watch(meta: &MetaClient, client: ClientId, mailbo
 }
 
 /// Sends the response to a task. If that fails, the metadata leader resends the task.
-pub(super) async fn answer(meta: MetaClient, answer: TaskAnswer) -> Command {
+pub(super) async fn respond(meta: MetaClient, response: TaskResponse) -> Command {
     let request = internal::AnswerTaskRequest {
-        answers: vec![(&answer).into()],
+        answers: vec![(&response).into()],
     };
-    if let Err(error) = meta.with_deadline(ANSWER_DEADLINE).answer_task(request).await {
-        tracing::debug!(%error, volume = answer.volume.0, "can't answer a task of the metadata servers");
+    if let Err(error) = meta.with_deadline(TASK_RESPONSE_DEADLINE).answer_task(request).await {
+        tracing::debug!(%error, volume = response.volume.0, "can't answer a task of the metadata servers");
     }
-    Command::Answered
+    Command::TaskResponseSent
 }
 
 /// Proposes a change to the volume's snapshots or origin. A rejection as outdated is not an error, because the refresh
@@ -93,7 +93,7 @@ pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeView
     // A missing table must not default to the initial one, or devices would free all snapshots.
     let views = views.and_then(|views| (&views).try_into().ok());
     Ok(Lineage {
-        views: views.ok_or_else(|| nonsense("table of snapshots"))?,
+        views: views.ok_or_else(|| malformed("table of snapshots"))?,
         origin_size: volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.flatten,
         waits_when_full: volume.on_full() == admin::OnFull::Wait,

@@ -85,7 +85,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
         is_command: false,
         cluster: meta.identity().cluster(),
         client: ClientId([1; 16]),
-        words: String::new(),
+        description: String::new(),
         node_id: 0,
         keys: Keks::default(),
         is_wrong_cluster: Arc::default(),
@@ -103,12 +103,13 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
             request: MetaRequestId(1),
             volume: VolumeHandle(1),
             id,
-            question,
+            call: question,
         };
-        (volumes.want(&request), request)
+        (volumes.cancel_token(&request), request)
     });
-    let is_granted =
-        async |(wanted, request): &(Wanted, MetaRequest)| ask(meta, &identity, request, true, wanted).await.is_ok();
+    let is_granted = async |(wanted, request): &(CancelToken, MetaRequest)| {
+        execute_call(meta, &identity, request, true, wanted).await.is_ok()
+    };
     assert!(is_granted(&guest).await);
     assert!(!is_granted(&probe).await);
     volumes.leave(0);
@@ -122,7 +123,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),
-        words: String::new(),
+        description: String::new(),
         node_id: 0,
         keys: Keks::default(),
         is_wrong_cluster: Arc::default(),
@@ -207,7 +208,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
         is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),
-        words: String::new(),
+        description: String::new(),
         node_id: 0,
         keys: Keks::default(),
         is_wrong_cluster: Arc::default(),
@@ -218,7 +219,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
         let (asked, jobs) = lanes();
-        answer_jobs(&client, identity, jobs, permits(), &mailbox);
+        spawn_job_runners(&client, identity, jobs, permits(), &mailbox);
         for ticket in 0..2 * META_CONCURRENCY_MAX {
             asked.put(Job::Catalogue { ticket }).unwrap();
         }

@@ -34,7 +34,7 @@ fn pair() -> (Rig, TcpListener, impl Read + Write) {
     connect(&world, 0, &node);
     connect(&world, 1, &node);
     let mut stream = tls::accept(&node);
-    world.wait_told("connected 0");
+    world.wait_for_event("connected 0");
     send(&world, 0, 0, Message::Ping(Empty));
     receive_frame(&mut stream);
     assert_eq!(world.count("connected 1"), 0);
@@ -45,18 +45,18 @@ fn pair() -> (Rig, TcpListener, impl Read + Write) {
 fn a_channel_without_credit_waits_alone_and_ends_alone() {
     let (world, _node, mut stream) = pair();
     say(&mut stream, 0, Message::Credit(Credit { bytes: 0 }));
-    world.wait_told("connected 1");
+    world.wait_for_event("connected 1");
     (1..=4).for_each(|number| send(&world, 0, number, write(256)));
     send(&world, 1, 5, write(256));
     assert_eq!([(); 3].map(|()| receive_frame(&mut stream).correlation.0), [1, 2, 5]);
     say(&mut stream, 0, Message::Credit(Credit { bytes: 1 << 20 }));
     assert_eq!(receive_frame(&mut stream).correlation.0, 3);
     say(&mut stream, 0, Message::Close(Empty));
-    world.wait_told("disconnected 0 refused=false");
+    world.wait_for_event("disconnected 0 refused=false");
     send(&world, 1, 6, write(1));
     assert_eq!(receive_frame(&mut stream).correlation.0, 6);
     drop(stream);
-    world.wait_told("disconnected 1 refused=false");
+    world.wait_for_event("disconnected 1 refused=false");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_session_gets_its_own_connection_if_the_node_does_not_share_or_the_first_ses
             false => say(&mut stream, 0, Message::Pong(Empty)),
         }
         let _own = tls::accept(&node);
-        world.wait_told("connected 1");
+        world.wait_for_event("connected 1");
     }
 }
 
@@ -76,10 +76,10 @@ fn a_session_gets_its_own_connection_if_the_node_does_not_share_or_the_first_ses
 fn a_connection_that_confirms_no_channel_gets_no_new_ones() {
     let (world, node, mut stream) = pair();
     say(&mut stream, 0, Message::Credit(Credit { bytes: 0 }));
-    world.wait_told("connected 1");
+    world.wait_for_event("connected 1");
     send(&world, 1, 1, Message::Ping(Empty));
     world.act(Action::Disconnect { conn: ConnId(1) });
     connect(&world, 2, &node);
     let _fresh = tls::accept(&node);
-    world.wait_told("connected 2");
+    world.wait_for_event("connected 2");
 }

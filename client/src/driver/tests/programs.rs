@@ -26,7 +26,7 @@ fn the_library_reads_what_it_wrote_and_closes() {
         drop(again);
         assert_eq!(
             client.shut_down().await,
-            Ok(Ended {
+            Ok(ShutdownSummary {
                 unfinished: 0,
                 unreleased: 0
             })

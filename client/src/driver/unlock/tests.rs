@@ -76,7 +76,7 @@ impl Cluster {
             cluster: meta.identity().cluster(),
             client: ClientId([number; 16]),
         };
-        let draft = host.keeper(ID, "v").draft("a").await.unwrap();
+        let draft = host.key_wrapper(ID, "v").draft("a").await.unwrap();
         (host, Arc::new(draft))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::volume::limits::{AHEAD_PAUSE_FACTOR, AheadLimits, WINDOWS_READING_MAX};
+use crate::volume::limits::{AHEAD_PAUSE_FACTOR, ReadAheadLimits, WINDOWS_READING_MAX};
 
 const READ: u32 = 128 << 10;
 
@@ -46,7 +46,7 @@ fn is_ahead(operation: &Operation) -> bool {
 fn a_scan_waits_only_for_confirmations_and_little_is_read_in_vain() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 64);
-    let bytes = bench.layer.take_ahead_bytes();
+    let bytes = bench.layer.take_read_ahead_bytes();
     assert_eq!(
         (bytes.used, bytes.read),
         (next - 3 * u64::from(READ), bytes.used + (1 << 20))
@@ -65,10 +65,10 @@ fn nothing_is_read_ahead_of_random_reads_nor_beside_another_holder() {
     for read in (0..20).rev() {
         bench.read(read * u64::from(READ), READ);
     }
-    assert_eq!(bench.layer.take_ahead_bytes().read, 0);
+    assert_eq!(bench.layer.take_read_ahead_bytes().read, 0);
     let mut probing = Bench::new(VolumeLimits::DEFAULT);
     scan(&mut probing, 20);
-    assert_eq!(probing.layer.take_ahead_bytes().read, 0);
+    assert_eq!(probing.layer.take_read_ahead_bytes().read, 0);
 }
 
 #[test]
@@ -90,9 +90,13 @@ fn a_deep_queue_gets_no_windows_when_it_runs_empty_for_a_moment() {
     for read in 2..last {
         bench.read(at(read), LONG);
     }
-    assert_eq!(bench.layer.take_ahead_bytes().read, 0);
+    assert_eq!(bench.layer.take_read_ahead_bytes().read, 0);
     bench.read(at(last), LONG);
-    assert_eq!(bench.layer.take_ahead_bytes().read, at(1), "the queue has stayed short");
+    assert_eq!(
+        bench.layer.take_read_ahead_bytes().read,
+        at(1),
+        "the queue has stayed short"
+    );
 }
 
 #[test]
@@ -121,7 +125,7 @@ fn the_next_attachment_reads_anew() {
     bench.poll();
     bench.run(&[]);
     assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(bytes)) if bytes[0][0] == 7));
-    assert!(bench.layer.is_idle() && bench.layer.order.is_empty());
+    assert!(bench.layer.is_idle() && bench.layer.range_lock.is_empty());
 }
 
 #[test]
@@ -169,7 +173,7 @@ proptest! {
     ) {
         const BYTES: usize = (96 << 10) - 512;
         let base = CHUNK_BYTES - (32 << 10);
-        let ahead = AheadLimits {
+        let ahead = ReadAheadLimits {
             window_bytes: 8 << 10,
             bytes_max: 128 << 10,
             ending_bytes: 8 << 10,
@@ -207,7 +211,7 @@ proptest! {
             }
         }
         bench.run(&order);
-        prop_assert!(bench.layer.is_idle() && bench.layer.order.is_empty());
+        prop_assert!(bench.layer.is_idle() && bench.layer.range_lock.is_empty());
         for (op, bytes) in expected {
             prop_assert!(matches!(&bench.replies[&op], Ok(VolumeReply::Read(got)) if got.concat() == bytes), "{op:?}");
         }

@@ -11,24 +11,24 @@ use cairn_api::names::LATEST;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::watch::no_mover;
-use crate::api::call::{Call, refuse};
-use crate::api::convert::{invalid, present};
-use crate::limits::{QUERY_POLL_MS, TEXT_BYTES_MAX, WISH_WAIT_MS};
-use crate::server::driver::World;
+use super::monitor::no_mover_message;
+use crate::api::call::{Call, refusal_status};
+use crate::api::convert::{invalid, non_empty};
+use crate::limits::{JOB_REQUEST_WAIT_MS, QUERY_POLL_MS, TEXT_BYTES_MAX};
+use crate::server::driver::Context;
 use crate::state::access::Rpc;
-use crate::state::offsite::{check_store_name, tenant_of};
+use crate::state::backups::{check_store_name, tenant_of};
 use crate::state::{Refusal, command};
 
-fn names<'a>(world: &'a World<'_>) -> BTreeSet<&'a String> {
-    let offered = world.soft.offsite.movers.all().flat_map(|mover| &mover.stores);
-    offered.chain(world.state.offsite.stores.keys()).collect()
+fn names<'a>(world: &'a Context<'_>) -> BTreeSet<&'a String> {
+    let offered = world.leader.backups.movers.all().flat_map(|mover| &mover.stores);
+    offered.chain(world.state.backups.stores.keys()).collect()
 }
 
 /// Resolves `wanted` to the name of a backup store; an empty `wanted` selects the only store. Fails unless a running
 /// mover has access to that store.
-pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> {
-    world.check_leads()?;
+pub(super) fn store(world: &Context<'_>, wanted: &str) -> Result<String, Refusal> {
+    world.check_leader()?;
     let names = Vec::from_iter(names(world).into_iter().map(String::as_str));
     let name = match (wanted, &names[..]) {
         ("", []) => "",
@@ -36,7 +36,7 @@ pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> 
         ("", _) => return Err(invalid(format!("say which store: {}", names.join(", ")))),
         _ => check_store_name(wanted).map(|()| wanted)?,
     };
-    if world.soft.offsite.movers.have(name) {
+    if world.leader.backups.movers.serves_store(name) {
         return Ok(name.to_string());
     }
     if !world.knows_movers() {
@@ -45,12 +45,12 @@ pub(super) fn store(world: &World<'_>, wanted: &str) -> Result<String, Refusal> 
             "a new leader is just finding out which movers run: try again",
         ));
     }
-    let words = match name {
+    let message = match name {
         "" => "no mover runs: start `cairn serve mover`".to_string(),
-        _ if names.is_empty() || names.contains(&name) => no_mover(name),
-        _ => format!("{}, or choose from {}", no_mover(name), names.join(", ")),
+        _ if names.is_empty() || names.contains(&name) => no_mover_message(name),
+        _ => format!("{}, or choose from {}", no_mover_message(name), names.join(", ")),
     };
-    Err(Refusal::new(Code::NoMover, words))
+    Err(Refusal::new(Code::NoMover, message))
 }
 
 /// Rejects schedules that name an unknown backup store, because a typo would mean that no backups are made.
@@ -59,16 +59,16 @@ pub(crate) async fn check_stores(call: &Call, schedules: &[Schedule]) -> Result<
     if wanted.is_empty() {
         return Ok(());
     }
-    let checked = call.look(move |world, _| {
+    let checked = call.read_local(move |world, _| {
         let mut new = wanted
             .iter()
-            .filter(|name| !world.state.offsite.stores.contains_key(*name));
+            .filter(|name| !world.state.backups.stores.contains_key(*name));
         new.try_for_each(|name| store(world, name).map(drop))
     });
     checked.await
 }
 
-fn question(world: &World<'_>, request: ListBackupsRequest, is_own: bool) -> Result<CatalogQuery, Refusal> {
+fn build_query(world: &Context<'_>, request: ListBackupsRequest, is_own: bool) -> Result<CatalogQuery, Refusal> {
     let ListBackupsRequest {
         store: wanted,
         volume,
@@ -80,18 +80,18 @@ fn question(world: &World<'_>, request: ListBackupsRequest, is_own: bool) -> Res
         return Err(invalid(format!("a name has at most {TEXT_BYTES_MAX} bytes")));
     }
     let store = store(world, &wanted)?;
-    let offsite = &world.state.offsite;
+    let backups = &world.state.backups;
     let id = world
         .state
         .names()
         .get(&volume)
         .filter(|_| is_own && as_of_unix_ms.is_none());
     let known = id
-        .and_then(|id| offsite.series_in(&store, *id))
+        .and_then(|id| backups.series_in(&store, *id))
         .filter(|it| !it.run.is_empty());
     Ok(CatalogQuery {
         id: 0,
-        store_id: offsite.stores.get(&store).map(|it| it.id.clone()).unwrap_or_default(),
+        store_id: backups.stores.get(&store).map(|it| it.id.clone()).unwrap_or_default(),
         last_runs: known.map(|it| (it.id.clone(), it.run.clone())).into_iter().collect(),
         store,
         series,
@@ -103,51 +103,54 @@ fn question(world: &World<'_>, request: ListBackupsRequest, is_own: bool) -> Res
 
 pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
     let read = call.read(move |world, access| {
-        let is_own = access.reaches(Rpc::ListBackups, tenant_of(&request.volume), false);
-        Ok((question(world, request, is_own)?, access.clone()))
+        let is_own = access.permits(Rpc::ListBackups, tenant_of(&request.volume), false);
+        Ok((build_query(world, request, is_own)?, access.clone()))
     });
-    let (question, access) = read.await?;
-    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
-    let mut answer = loop {
+    let (query, access) = read.await?;
+    let end = Instant::now() + Duration::from_millis(JOB_REQUEST_WAIT_MS);
+    let mut response = loop {
         let by = call.caller.clone();
-        let asked = question.clone();
+        let sent_query = query.clone();
         let id = u64::from_le_bytes(*cairn_trust::random());
-        let answer = call.look(move |world, _| {
-            world.check_leads()?;
-            world.soft.offsite.queries.ask(by, asked, id, world.now)
+        let response = call.read_local(move |world, _| {
+            world.check_leader()?;
+            world.leader.backups.queries.submit(by, sent_query, id, world.now)
         });
-        match answer.await? {
-            Some(answer) => break answer,
+        match response.await? {
+            Some(response) => break response,
             None if Instant::now() < end => tokio::time::sleep(Duration::from_millis(QUERY_POLL_MS)).await,
             None => {
-                let words = format!(
+                let message = format!(
                     "no mover has read store `{}` yet: try again, or see the movers' logs",
-                    question.store
+                    query.store
                 );
-                return Err(refuse(Refusal::new(Code::Busy, words)));
+                return Err(refusal_status(Refusal::new(Code::Busy, message)));
             }
         }
     };
-    if let Some(failure) = answer.failure {
-        let words = format!("{} ({})", failure.message, failure.code);
+    if let Some(failure) = response.failure {
+        let message = format!("{} ({})", failure.message, failure.code);
         // A client would take `Unavailable` or `Unauthenticated` for a failure of the metadata servers, not of the
         // store.
         let code = Some(failure.known_code())
             .filter(|it| !matches!(it.grpc(), tonic::Code::Unavailable | tonic::Code::Unauthenticated));
-        return Err(refuse(Refusal::new(code.unwrap_or(Code::StoreUnreachable), words)));
+        return Err(refusal_status(Refusal::new(
+            code.unwrap_or(Code::StoreUnreachable),
+            message,
+        )));
     }
     // Rule BK14.
-    let reaches = |volume: &str| access.reaches(Rpc::ListBackups, tenant_of(volume), false);
-    answer.backups.retain(|it| reaches(&it.volume));
-    answer
+    let reaches = |volume: &str| access.permits(Rpc::ListBackups, tenant_of(volume), false);
+    response.backups.retain(|it| reaches(&it.volume));
+    response
         .backups
         .iter_mut()
-        .for_each(|it| it.store.clone_from(&question.store));
-    answer.damage.retain(|_| reaches(""));
+        .for_each(|it| it.store.clone_from(&query.store));
+    response.damage.retain(|_| reaches(""));
     Ok(ListBackupsResponse {
-        backups: answer.backups,
-        next: answer.next,
-        unreadable: answer.damage.into_iter().map(|it| it.message).collect(),
+        backups: response.backups,
+        next: response.next,
+        unreadable: response.damage.into_iter().map(|it| it.message).collect(),
     })
 }
 
@@ -160,7 +163,9 @@ pub(super) async fn find(
 ) -> Result<StoredBackup, Status> {
     let BackupSelector { store, series, name } = wanted.clone();
     if series.is_empty() {
-        return Err(refuse(invalid("name the backup's series, as `ListBackups` gives it")));
+        return Err(refusal_status(invalid(
+            "name the backup's series, as `ListBackups` gives it",
+        )));
     }
     let request = ListBackupsRequest {
         store,
@@ -171,20 +176,20 @@ pub(super) async fn find(
     let mut page = list_backups(call.clone(), request).await?;
     let is_meant = |it: &StoredBackup| it.series == wanted.series && ["", LATEST, &it.name].contains(&name.as_str());
     page.backups.into_iter().rfind(is_meant).ok_or_else(|| {
-        refuse(match page.unreadable.pop() {
+        refusal_status(match page.unreadable.pop() {
             Some(why) => Refusal::new(Code::BackupDamaged, why),
             None => Refusal::new(Code::BackupNotFound, "there is no such backup: see `cairn backup list`"),
         })
     })
 }
 
-fn stores(world: &World<'_>) -> Stores {
+fn stores(world: &Context<'_>) -> Stores {
     let stores = names(world).into_iter().map(|name| {
-        let known = world.state.offsite.stores.get(name);
-        let movers = world.soft.offsite.movers.all().filter(|it| it.stores.contains(name));
+        let known = world.state.backups.stores.get(name);
+        let movers = world.leader.backups.movers.all().filter(|it| it.stores.contains(name));
         Store {
             name: name.clone(),
-            id: known.and_then(|it| present(&it.id)),
+            id: known.and_then(|it| non_empty(&it.id)),
             movers: movers.map(|it| it.host.clone()).collect(),
             swept_unix_ms: known.and_then(|it| it.sweep.as_ref()).map(|end| end.time_ms),
         }
@@ -195,7 +200,7 @@ fn stores(world: &World<'_>) -> Stores {
 }
 
 pub(super) async fn list_stores(call: Call, _: ListStoresRequest) -> Result<Stores, Status> {
-    call.read(|world, _| world.check_leads().map(|()| stores(world))).await
+    call.read(|world, _| world.check_leader().map(|()| stores(world))).await
 }
 
 pub(super) async fn forget_store(call: Call, request: ForgetStoreRequest) -> Result<Stores, Status> {

@@ -2,7 +2,7 @@
 
 mod catalog;
 pub(super) mod lists;
-pub(crate) mod watch;
+pub(crate) mod monitor;
 
 use cairn_api::Code;
 use cairn_api::admin::*;
@@ -14,17 +14,17 @@ use catalog::{find, forget_store, list_backups, list_stores};
 use lists::{list_jobs, list_series, to_jobs};
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{invalid, request_id};
-use crate::api::internal::tasks::pursue;
+use crate::api::internal::tasks::submit_and_wait;
 use crate::limits::VOLUMES_AT_ONCE_MAX;
-use crate::server::driver::World;
-use crate::snapshot_jobs::Wish;
+use crate::server::driver::Context;
+use crate::snapshot_jobs::JobRequest;
 use crate::state::Refusal;
-use crate::state::command::{self, Selector};
-use crate::state::history::{Details, RequestId};
-use crate::state::offsite::{JobKind, Order, Restore, snapshot_name, tenant_of};
-use crate::state::tenants::Tally;
+use crate::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
+use crate::state::command::{self, VolumeRef};
+use crate::state::history::{RequestId, SnapshotOptions};
+use crate::state::tenants::QuotaUsage;
 
 service! {
     "cairn.admin.v1.Backups" {
@@ -44,33 +44,33 @@ service! {
 
 /// The backup jobs that a request asks to enqueue.
 #[derive(Default)]
-struct Wanted {
-    order: Order,
+struct BackupRequestSpec {
+    order: JobSpec,
     /// Volumes to snapshot for the jobs. Empty if no snapshot is needed.
-    volumes: Vec<Selector>,
+    volumes: Vec<VolumeRef>,
     freeze: bool,
 }
 
-impl From<Order> for Wanted {
-    fn from(order: Order) -> Wanted {
-        Wanted {
+impl From<JobSpec> for BackupRequestSpec {
+    fn from(order: JobSpec) -> BackupRequestSpec {
+        BackupRequestSpec {
             order,
-            ..Wanted::default()
+            ..BackupRequestSpec::default()
         }
     }
 }
 
 async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
     let read = call.read(move |world, access| {
-        world.check_leads()?;
+        world.check_leader()?;
         let state = world.state;
-        let ids = world.state.offsite.jobs_of(&access.name, request);
+        let ids = world.state.backups.jobs_of(&access.name, request);
         let waiting = ids
             .iter()
-            .filter_map(|id| state.offsite.open.get(id))
+            .filter_map(|id| state.backups.open.get(id))
             .filter(|job| !lists::is_ready(world, job));
-        for owner in Vec::from_iter(waiting.filter_map(|job| job.order.owner)) {
-            world.soft.heal.want_frozen(state, owner, world.now);
+        for owner in Vec::from_iter(waiting.filter_map(|job| job.spec.owner)) {
+            world.leader.heal.request_frozen(state, owner, world.now);
         }
         Ok(to_jobs(world, ids))
     });
@@ -79,17 +79,17 @@ async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
 
 /// Enqueues the jobs of the request `id`. Idempotent: a retry returns the existing jobs, even if the request would no
 /// longer be valid.
-async fn queue(
+async fn enqueue(
     call: &Call,
     id: &str,
-    wanted: impl Future<Output = Result<Wanted, Status>>,
+    wanted: impl Future<Output = Result<BackupRequestSpec, Status>>,
 ) -> Result<CreateBackupsResponse, Status> {
-    let request = RequestId(request_id(id).map_err(refuse)?);
+    let request = RequestId(request_id(id).map_err(refusal_status)?);
     let jobs = jobs_of(call, request).await?;
     if !jobs.is_empty() {
         return Ok(CreateBackupsResponse { jobs, waits_for: None });
     }
-    let Wanted {
+    let BackupRequestSpec {
         mut order,
         volumes,
         freeze,
@@ -106,35 +106,40 @@ async fn queue(
     });
     let (ids, order) = read.await?;
     if ids.is_empty() {
-        call.propose(move |_, _| Ok(command::QueueJob { request, order }.into()), |_, _| ())
-            .await?;
+        call.propose(
+            move |_, _| Ok(command::QueueJob { request, spec: order }.into()),
+            |_, _| (),
+        )
+        .await?;
     } else {
         let names = ids
             .into_iter()
             .map(|id| (id, snapshot_name(&order.store, request)))
             .collect();
-        let details = Details {
+        let details = SnapshotOptions {
             id: request,
             freeze,
             job: Some(order),
-            ..Details::default()
+            ..SnapshotOptions::default()
         };
-        if let waits_for @ Some(_) = pursue(call, Wish::Snapshots { names, details }).await? {
+        if let waits_for @ Some(_) = submit_and_wait(call, JobRequest::Snapshots { names, details }).await? {
             return Ok(CreateBackupsResponse { jobs, waits_for });
         }
     }
     match jobs_of(call, request).await? {
-        jobs if jobs.is_empty() => Err(refuse(invalid("another request has this id: generate a new one"))),
+        jobs if jobs.is_empty() => Err(refusal_status(invalid(
+            "another request has this id: generate a new one",
+        ))),
         jobs => Ok(CreateBackupsResponse { jobs, waits_for: None }),
     }
 }
 
-fn only_job(mut answer: CreateBackupsResponse) -> Result<Job, Status> {
-    let job = answer.jobs.pop();
+fn only_job(mut response: CreateBackupsResponse) -> Result<Job, Status> {
+    let job = response.jobs.pop();
     job.ok_or_else(|| {
-        refuse(Refusal::new(
+        refusal_status(Refusal::new(
             Code::Busy,
-            format!("the snapshot waits for {}: try again", answer.waits_for()),
+            format!("the snapshot waits for {}: try again", response.waits_for()),
         ))
     })
 }
@@ -150,45 +155,45 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
     let is_mixed = volumes.len() > 1 && volumes.iter().any(|name| name == METADATA);
     let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
     if is_mixed || !is_distinct || !(1..=VOLUMES_AT_ONCE_MAX).contains(&volumes.len()) {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "name 1 to {VOLUMES_AT_ONCE_MAX} different volumes, or `{METADATA}` alone"
         ))));
     }
-    let wanted = Wanted {
-        order: Order {
+    let wanted = BackupRequestSpec {
+        order: JobSpec {
             store,
             full,
-            ..Order::default()
+            ..JobSpec::default()
         },
         volumes: volumes
             .into_iter()
             .filter(|name| name != METADATA)
-            .map(Selector::Name)
+            .map(VolumeRef::Name)
             .collect(),
         freeze,
     };
-    queue(&call, &id, async { Ok(wanted) }).await
+    enqueue(&call, &id, async { Ok(wanted) }).await
 }
 
-fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> Order {
+fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> JobSpec {
     let is_here = backup.cluster_id == call.calls.identity().cluster().to_string();
-    Order {
+    JobSpec {
         kind,
         store: backup.store.clone(),
         series: backup.series.clone(),
         volume: backup.volume.clone(),
         owner: is_here.then_some(VolumeId(backup.volume_id)),
         backup: backup.name.clone(),
-        ..Order::default()
+        ..JobSpec::default()
     }
 }
 
 /// Requires `backup` to have a name, so that a request that omits the name does not select the newest backup by
 /// accident.
-fn named(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
+fn require_name(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
     backup
         .filter(|it| !it.name.is_empty())
-        .ok_or_else(|| refuse(invalid("name a backup, or say `latest`")))
+        .ok_or_else(|| refusal_status(invalid("name a backup, or say `latest`")))
 }
 
 async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job, Status> {
@@ -200,18 +205,18 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
     } = request;
     let options = options.unwrap_or_default();
     if (options.take_over && options.as_of_unix_ms.is_some()) || (options.decrypt && options.kek.is_some()) {
-        return Err(refuse(invalid(
+        return Err(refusal_status(invalid(
             "say only one of --take-over and --as-of, and only one of --decrypt and --kek",
         )));
     }
     let wanted = async {
-        let backup = find(&call, &named(backup)?, options.as_of_unix_ms).await?;
+        let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
         if backup.volume == METADATA {
-            return Err(refuse(invalid(
+            return Err(refusal_status(invalid(
                 "the metadata is no volume: fetch it with `cairn backup export`",
             )));
         }
-        let restore = Restore {
+        let restore = RestoreOptions {
             target: full_name(tenant_of(&backup.volume), &name),
             take_over: options.take_over,
             as_of_ms: options.as_of_unix_ms,
@@ -220,30 +225,30 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
             kek: options.kek,
             profile: options.profile,
         };
-        let order = Order {
+        let order = JobSpec {
             restore: Some(restore.clone()),
             ..order_for(&call, JobKind::Restore, &backup)
         };
         let checked = call.read(move |world, access| {
-            access.check_order(&order)?;
+            access.check_job_request(&order)?;
             world.state.check_restore(&restore)?;
-            check_room(world, &restore, &backup).map(|()| Wanted::from(order))
+            check_capacity(world, &restore, &backup).map(|()| BackupRequestSpec::from(order))
         });
         checked.await
     };
-    only_job(queue(&call, &id, wanted).await?)
+    only_job(enqueue(&call, &id, wanted).await?)
 }
 
 /// Rejects a restore that would exceed the tenant's quota or the cluster's free space, before any data is copied.
-fn check_room(world: &World<'_>, restore: &Restore, backup: &StoredBackup) -> Result<(), Refusal> {
+fn check_capacity(world: &Context<'_>, restore: &RestoreOptions, backup: &StoredBackup) -> Result<(), Refusal> {
     let state = world.state;
     let tenant = tenant_of(&restore.target);
     state.check_quotas(
         tenant,
-        Tally {
+        QuotaUsage {
             volumes: 1,
             provisioned_bytes: backup.size_bytes.into(),
-            ..Tally::default()
+            ..QuotaUsage::default()
         },
     )?;
     let profile = restore.profile.as_ref().map(|name| state.profile(name)).transpose()?;
@@ -261,60 +266,61 @@ fn check_room(world: &World<'_>, restore: &Restore, backup: &StoredBackup) -> Re
     if backup.data_bytes <= room {
         return Ok(());
     }
-    let words = format!(
+    let message = format!(
         "the backup has {} of data, and the cluster has room for {}: free space, add devices, or choose a --profile \
          with fewer replicas",
         ByteSize(backup.data_bytes),
         ByteSize(room)
     );
-    Err(Refusal::new(Code::NoSpace, words))
+    Err(Refusal::new(Code::NoSpace, message))
 }
 
 async fn delete_backup(call: Call, DeleteBackupRequest { backup, id }: DeleteBackupRequest) -> Result<Job, Status> {
     let wanted = async {
-        let backup = find(&call, &named(backup)?, None).await?;
+        let backup = find(&call, &require_name(backup)?, None).await?;
         Ok(order_for(&call, JobKind::Delete, &backup).into())
     };
-    only_job(queue(&call, &id, wanted).await?)
+    only_job(enqueue(&call, &id, wanted).await?)
 }
 
 async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job, Status> {
     let selector = request.backup.unwrap_or_default();
     let against_volume = request.against_volume;
     let wanted = async {
-        let is_whole = selector.name.is_empty() && !against_volume;
-        if is_whole && selector.series.is_empty() {
-            return Ok(Order {
+        let is_entire_series = selector.name.is_empty() && !against_volume;
+        if is_entire_series && selector.series.is_empty() {
+            return Ok(JobSpec {
                 kind: JobKind::Verify,
                 store: selector.store.clone(),
-                ..Order::default()
+                ..JobSpec::default()
             }
             .into());
         }
-        let mut wanted = Wanted::from(order_for(&call, JobKind::Verify, &find(&call, &selector, None).await?));
-        if is_whole {
+        let mut wanted =
+            BackupRequestSpec::from(order_for(&call, JobKind::Verify, &find(&call, &selector, None).await?));
+        if is_entire_series {
             wanted.order.backup.clear();
         }
         if against_volume {
-            let words = "the backup is of no volume of this cluster: leave --against-volume out";
+            let message = "the backup is of no volume of this cluster: leave --against-volume out";
             let owner = wanted
                 .order
                 .owner
-                .ok_or_else(|| refuse(Refusal::new(Code::VolumeNotFound, words)))?;
-            wanted.volumes.push(Selector::Id(owner));
+                .ok_or_else(|| refusal_status(Refusal::new(Code::VolumeNotFound, message)))?;
+            wanted.volumes.push(VolumeRef::Id(owner));
         }
         Ok(wanted)
     };
-    only_job(queue(&call, &request.id, wanted).await?)
+    only_job(enqueue(&call, &request.id, wanted).await?)
 }
 
 async fn sweep_store(call: Call, SweepStoreRequest { store, id }: SweepStoreRequest) -> Result<Job, Status> {
-    let order = Order {
+    let order = JobSpec {
         kind: JobKind::Sweep,
         store,
-        ..Order::default()
+        ..JobSpec::default()
     };
-    only_job(queue(&call, &id, async { Ok(order.into()) }).await?)
+    only_job(enqueue(&call, &id, async { Ok(order.into()) }).await?)
 }
 
 async fn cancel_job(call: Call, CancelJobRequest { id }: CancelJobRequest) -> Result<Job, Status> {

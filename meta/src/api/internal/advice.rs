@@ -5,14 +5,14 @@ use cairn_api::internal::AttachmentAdvice;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 
 use crate::heal::AttachmentReport;
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::command;
 
 /// Builds the response to a holder's `report`: the volume's current generation and revision, which groups to reload,
 /// and whether a repair worker must release the volume.
 pub(crate) fn advise(
-    world: &World<'_>,
+    world: &Context<'_>,
     access: &Access,
     volume: VolumeId,
     report: &AttachmentReport,
@@ -29,14 +29,14 @@ pub(crate) fn advise(
         .state
         .volumes()
         .get(&volume)
-        .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
+        .filter(|_| world.may_access(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
-    let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
+    let is_wanted = |node| world.leader.heal.is_repaired_by(volume, node);
     // The holder must learn a node's new key before it has to reconnect, because meta may be down by then.
     let is_rotating = |device: &DeviceId| world.state.is_rotating(device);
     let newer = |index: &GroupIndex, epoch: Epoch| {
         let group = world.state.groups().get(&GroupId { volume, index: *index });
-        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.named().any(is_rotating))
+        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.listed_devices().any(is_rotating))
     };
     let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
     AttachmentAdvice {
@@ -51,7 +51,7 @@ pub(crate) fn advise(
 
 /// Fills in the cause of each replica ejection in `configure` for which the client gave none, as far as the leader
 /// knows it.
-pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
+pub(crate) fn fill_causes(world: &Context<'_>, configure: &mut command::ConfigureGroups) {
     let Ok((volume, record)) = world.state.find(&configure.volume) else {
         return;
     };
@@ -72,13 +72,13 @@ pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureG
             Some(device) if costs_no_replica && group.moving.as_ref().is_some_and(|it| it.from == *device) => {
                 "its replica has moved".to_string()
             }
-            Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {
+            Some(device) if world.state.is_device_revoked(&world.state.devices()[device]) => {
                 "its credential was revoked".to_string()
             }
-            Some(device) if world.soft.report(device).is_some_and(|report| report.failed) => {
+            Some(device) if world.leader.report(device).is_some_and(|report| report.failed) => {
                 "it can't acknowledge writes".to_string()
             }
-            Some(device) if !world.soft.is_served(device, world.now) => "it is down".to_string(),
+            Some(device) if !world.leader.is_served(device, world.now) => "it is down".to_string(),
             Some(_) => "its client finds it cut off, slow or behind".to_string(),
         };
     }

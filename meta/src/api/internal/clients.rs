@@ -15,17 +15,17 @@ use cairn_proto::tasks;
 use tonic::Status;
 
 use super::guests::report_guests;
-use super::readers::{end_origin, note_read, open_snapshot, report_reading};
-use super::tasks::{answer_task, close_spans, end_attempt, watch};
-use crate::api::call::{Call, Calls, refuse};
+use super::readers::{audit_read, end_origin, open_snapshot, report_reading};
+use super::tasks::{close_spans, end_attempt, handle_task_response, watch};
+use crate::api::call::{Call, ServiceContext, refusal_status};
 use crate::api::convert;
 use crate::api::convert::*;
-use crate::api::internal::advice::{advise, give_causes};
+use crate::api::internal::advice::{advise, fill_causes};
 use crate::api::recovery::found_volume;
 use crate::api::volumes::{change_volume, with_usage};
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, TEXT_BYTES_MAX};
-use crate::server::driver::World;
-use crate::server::key_use::Read;
+use crate::server::driver::Context;
+use crate::server::key_use::ReadTarget;
 use crate::state::access::Rpc;
 use crate::state::command;
 use crate::state::recovery::{NoteHolding, holder_unknown};
@@ -44,7 +44,7 @@ service! {
         ReportReading: unary(report_reading),
         ReportGuests: unary(report_guests),
         Watch: server_streaming(watch),
-        AnswerTask: unary(answer_task),
+        AnswerTask: unary(handle_task_response),
         EndAttempt: unary(end_attempt),
         CloseSpans: unary(close_spans),
         EndOrigin: unary(end_origin),
@@ -55,7 +55,7 @@ service! {
 
 /// Builds the unsigned grant that gives `key` the `rights` on a volume under its latest generation.
 pub(crate) fn grant(
-    world: &World<'_>,
+    world: &Context<'_>,
     id: VolumeId,
     volume: &model::Volume,
     rights: Rights,
@@ -75,7 +75,7 @@ pub(crate) fn grant(
 }
 
 /// Signing helpers. They run in the gRPC handlers so that signing does not block the driver thread.
-impl Calls {
+impl ServiceContext {
     pub(crate) fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
         let mut bytes = Vec::new();
         if let Some(grant) = grant {
@@ -107,7 +107,7 @@ impl Calls {
     ) {
         let has_table = !volume.history.table.is_first();
         for group in groups {
-            let (Ok(index), Ok(config)) = (group_index(group.index), group.read()) else {
+            let (Ok(index), Ok(config)) = (group_index(group.index), group.to_config()) else {
                 continue;
             };
             let id = GroupId { volume: id, index };
@@ -153,14 +153,14 @@ impl Calls {
 }
 
 async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result<ClaimVolumeResponse, Status> {
-    let volume = call.about(request.volume.take())?;
+    let volume = call.target_volume(request.volume.take())?;
     let claim = request
-        .known()
+        .to_claim()
         .ok_or_else(|| invalid("a field of the claim is missing or invalid"));
-    let answer = call.propose(
+    let response = call.propose(
         |world, _| {
             let id = world.state.find(&volume).ok().map(|(id, _)| id);
-            let dead = id.and_then(|id| world.soft.heal.dead_guest(id, world.state, world.now));
+            let dead = id.and_then(|id| world.leader.heal.dead_guest(id, world.state, world.now));
             Ok(command::ClaimVolume {
                 volume,
                 claim: claim?,
@@ -169,17 +169,17 @@ async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result
             .into())
         },
         |outcome, _| match outcome {
-            Outcome::Ruled(ruling) => ClaimVolumeResponse::from(ruling),
+            Outcome::ClaimDecided(ruling) => ClaimVolumeResponse::from(ruling),
             other => unreachable!("not the outcome of a claim: {other:?}"),
         },
     );
-    answer.await
+    response.await
 }
 
 async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse, Status> {
     let mut attach = command::Attach {
-        volume: call.about(request.volume)?,
-        client: client_id(&request.client_id).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        client: client_id(&request.client_id).map_err(refusal_status)?,
         address: FreeText(&request.address).to_line(),
         force: request.force,
         repair_worker: request.repair_worker,
@@ -190,20 +190,23 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
             is_command: request.command,
             level: call.level(),
         },
-        after: request.after.map(generation).transpose().map_err(refuse)?,
+        after: request.after.map(generation).transpose().map_err(refusal_status)?,
     };
     let key = call.caller.key;
     let cluster = call.calls.identity().cluster();
-    let answer = call.propose(
+    let response = call.propose(
         move |world, access| {
             let (volume, known) = world.state.find(&attach.volume)?;
             world.check_grant_is_new(volume)?;
-            if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.state, world.now) {
+            if known.unclaimed && !attach.force && world.leader.heal.is_held(volume, world.state, world.now) {
                 return Err(holder_unknown());
             }
             if attach.repair_worker {
-                world.soft.heal.check_repair_worker(world.state, volume, &access.name)?;
-                attach.displace = world.soft.heal.displaceable(volume, world.state, world.now);
+                world
+                    .leader
+                    .heal
+                    .check_repair_worker(world.state, volume, &access.name)?;
+                attach.displace = world.leader.heal.displaceable(volume, world.state, world.now);
             }
             Ok(attach.into())
         },
@@ -211,7 +214,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
             let Outcome::Attached { id, volume, groups } = outcome else {
                 unreachable!("not the outcome of an attachment: {outcome:?}")
             };
-            let answer = AttachResponse {
+            let response = AttachResponse {
                 volume: Some(to_volume(id, &volume)),
                 generation: volume.generation.get(),
                 groups: groups
@@ -225,45 +228,45 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
 
                 ..AttachResponse::default()
             };
-            (answer, grant(world, id, &volume, Rights::Write, key), volume)
+            (response, grant(world, id, &volume, Rights::Write, key), volume)
         },
     );
-    let (mut answer, grant, volume) = answer.await?;
+    let (mut response, grant, volume) = response.await?;
     // Sign the capability first: the holder uses it to detect whether anything it has was signed by a former root.
-    answer.capability = call.calls.capability(Some(grant));
-    answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, volume.views()));
-    call.calls.sign_groups(grant.volume, &volume, &mut answer.groups);
-    answer.descriptor = call.calls.descriptor(Some(grant), &volume);
-    answer.incarnation = call.calls.succession().card_bytes();
+    response.capability = call.calls.capability(Some(grant));
+    response.views = Some(call.calls.sign_views(grant.volume, grant.generation, volume.views()));
+    call.calls.sign_groups(grant.volume, &volume, &mut response.groups);
+    response.descriptor = call.calls.descriptor(Some(grant), &volume);
+    response.incarnation = call.calls.succession().card_bytes();
 
-    call.calls.sign_cards(&mut answer.devices);
-    Ok(answer)
+    call.calls.sign_cards(&mut response.devices);
+    Ok(response)
 }
 
 async fn detach(mut call: Call, request: DetachRequest) -> Result<DetachResponse, Status> {
     let detach = command::Detach {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
         replicas_equal: request.replicas_equal,
         revision: Revision(request.revision),
         told: request.told_revision.map(TableRevision),
         next_write: request.next_write,
     };
-    let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
-    answer.await
+    let response = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
+    response.await
 }
 
 async fn set_volume_key(mut call: Call, request: SetVolumeKeyRequest) -> Result<Volume, Status> {
     let set = command::SetVolumeKey {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
         key: volume_key(request.key),
     };
     change_volume(&call, set).await
 }
 
 async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGroupsResponse, Status> {
-    let selector = call.about(request.volume)?;
+    let selector = call.target_volume(request.volume)?;
     let key = call.caller.key;
     let read = call.read(move |world, access| {
         let (id, volume) = world.state.find(&selector)?;
@@ -271,15 +274,15 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
             return Err(holder_unknown());
         }
         // Compare the client id too: two processes that share a credential must not write under the same generation.
-        let is_asker = volume
+        let is_requester = volume
             .holder
             .as_ref()
             .is_some_and(|holder| holder.client.0[..] == request.client_id);
-        let write = (is_asker && world.holds(access, id)).then(|| grant(world, id, volume, Rights::Write, key));
+        let write = (is_requester && world.holds(access, id)).then(|| grant(world, id, volume, Rights::Write, key));
         let may_probe = request.probe
             && volume.trash.is_none()
             && volume.holder.is_some()
-            && access.reaches(Rpc::Attach, &volume.tenant, false);
+            && access.permits(Rpc::Attach, &volume.tenant, false);
         let probe = may_probe.then(|| grant(world, id, volume, Rights::Read, key));
         let record = volume.clone();
         let volume = Some(with_usage(world, id));
@@ -289,31 +292,31 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
             .map(|(index, group)| to_group(index, group))
             .collect();
         let devices = routes_of(world.state.groups_of(id).map(|(_, group)| group), world);
-        let answer = GetGroupsResponse {
+        let response = GetGroupsResponse {
             volume,
             groups,
             devices,
             views: Some((&record.views()).into()),
             ..GetGroupsResponse::default()
         };
-        Ok((answer, write, probe, record))
+        Ok((response, write, probe, record))
     });
-    let (mut answer, write, probe, record) = read.await?;
-    answer.descriptor = call.calls.descriptor(write, &record);
-    answer.incarnation = call.calls.succession().card_bytes();
+    let (mut response, write, probe, record) = read.await?;
+    response.descriptor = call.calls.descriptor(write, &record);
+    response.incarnation = call.calls.succession().card_bytes();
     if let Some(probe) = &probe {
-        note_read(&call, Read::Probe(probe.volume)).await?;
+        audit_read(&call, ReadTarget::Probe(probe.volume)).await?;
     }
-    (answer.capability, answer.read_capability) = (call.calls.capability(write), call.calls.capability(probe));
+    (response.capability, response.read_capability) = (call.calls.capability(write), call.calls.capability(probe));
     if let Some(grant) = write {
-        answer.views = Some(call.calls.sign_views(grant.volume, grant.generation, record.views()));
+        response.views = Some(call.calls.sign_views(grant.volume, grant.generation, record.views()));
     }
     if let Some(grant) = write.or(probe) {
-        call.calls.sign_groups(grant.volume, &record, &mut answer.groups);
+        call.calls.sign_groups(grant.volume, &record, &mut response.groups);
     }
 
-    call.calls.sign_cards(&mut answer.devices);
-    Ok(answer)
+    call.calls.sign_cards(&mut response.devices);
+    Ok(response)
 }
 
 async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Result<ConfigureGroupsResponse, Status> {
@@ -330,25 +333,25 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
         })
     };
     if request.changes.len() > CHANGES_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "at most {CHANGES_MAX} groups can be changed at once"
         ))));
     }
     let changes: Result<Vec<_>, Refusal> = request.changes.into_iter().map(change).collect();
     let mut configure = command::ConfigureGroups {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
-        changes: changes.map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
+        changes: changes.map_err(refusal_status)?,
     };
     let selector = configure.volume.clone();
-    let answer = call.propose(
+    let response = call.propose(
         move |world, _| {
-            world.check_leads()?;
+            world.check_leader()?;
             world
-                .soft
+                .leader
                 .heal
                 .defer_admissions(world.state, &mut configure, world.now)?;
-            give_causes(world, &mut configure);
+            fill_causes(world, &mut configure);
             Ok(configure.into())
         },
         move |outcome, world| {
@@ -367,8 +370,8 @@ async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Re
             (Vec::from_iter(outcomes.into_iter().map(outcome)), volume)
         },
     );
-    let (mut outcomes, volume) = answer.await?;
-    let (id, volume) = volume.map_err(refuse)?;
+    let (mut outcomes, volume) = response.await?;
+    let (id, volume) = volume.map_err(refusal_status)?;
     call.calls
         .sign_groups(id, &volume, outcomes.iter_mut().flat_map(|outcome| &mut outcome.config));
     Ok(ConfigureGroupsResponse { outcomes })
@@ -379,44 +382,44 @@ async fn report_attachments(
     request: ReportAttachmentsRequest,
 ) -> Result<ReportAttachmentsResponse, Status> {
     if request.reports.len().max(request.waits.len()) > ATTACHMENT_REPORTS_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
         ))));
     }
     let reports: Result<Vec<_>, Refusal> = request.reports.iter().map(attachment_report).collect();
-    let reports = reports.map_err(refuse)?;
-    let answer = call.look(move |world, access| {
-        world.check_leads()?;
+    let reports = reports.map_err(refusal_status)?;
+    let response = call.read_local(move |world, access| {
+        world.check_leader()?;
         for wait in request.waits {
-            crate::server::waits::heard(world, access, wait);
+            crate::server::waits::record_report(world, access, wait);
         }
         let advice = reports
             .into_iter()
             .zip(request.reports)
-            .map(|((volume, report), told)| {
+            .map(|((volume, report), raw_report)| {
                 if world.holds(access, volume) {
-                    let heal = &mut world.soft.heal;
-                    heal.heard_flatten(volume, told.flattened_bytes, world.now);
-                    let mark = (told.mark, Revision(told.revision));
-                    heal.heard_marked(volume, report.clone(), mark, world.state, world.now);
+                    let heal = &mut world.leader.heal;
+                    heal.record_flatten_progress(volume, raw_report.flattened_bytes, world.now);
+                    let mark = (raw_report.mark, Revision(raw_report.revision));
+                    heal.record_marked_report(volume, report.clone(), mark, world.state, world.now);
                 }
                 advise(world, access, volume, &report)
             });
         Ok(ReportAttachmentsResponse {
             advice: advice.collect(),
             digest: match request.digest {
-                Some(told) => {
-                    world
-                        .soft
-                        .heal
-                        .heard_digest(&access.name, client_id(&told.client_id)?, told.sum, world.now)
-                }
+                Some(raw_report) => world.leader.heal.handle_digest(
+                    &access.name,
+                    client_id(&raw_report.client_id)?,
+                    raw_report.sum,
+                    world.now,
+                ),
                 None => 0,
             },
             members: convert::addresses(world),
         })
     });
-    answer.await
+    response.await
 }
 
 async fn get_incarnation(call: Call, _: GetIncarnationRequest) -> Result<GetIncarnationResponse, Status> {
@@ -429,9 +432,11 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     let level = call.level();
     let own = call.calls.identity();
     let capability = Capability::decode(&mut Reader::new(&request.capability));
-    let capability = capability.map_err(|error| refuse(invalid(format!("the capability: {error}"))))?;
-    let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refuse)?;
-    volume.table.take_if(|told| told.stamp.generation != volume.sealed);
+    let capability = capability.map_err(|error| refusal_status(invalid(format!("the capability: {error}"))))?;
+    let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refusal_status)?;
+    volume
+        .table
+        .take_if(|raw_report| raw_report.stamp.generation != volume.sealed);
     volume.retain_signed(&own.roots(), own.cluster());
     let is_proof = capability.is_valid(&own.roots(), own.cluster())
         && (capability.volume, capability.generation, capability.rights)
@@ -442,11 +447,11 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
             let known = world.state.principals.get(&access.name);
             let mut keys = known.into_iter().flat_map(|known| known.keys()).chain([key]);
             if !is_proof || keys.all(|key| key != capability.key) {
-                let words = format!(
+                let message = format!(
                     "`{}` shows no grant of volume {}: attach it anew",
                     access.name, volume.volume
                 );
-                return Err(Refusal::new(Code::Denied, words));
+                return Err(Refusal::new(Code::Denied, message));
             }
             let address = FreeText(&request.address).to_line();
             let repair_worker = request.repair_worker && access.roles.has(cairn_trust::Role::Node);

@@ -15,17 +15,17 @@ use tonic::Status;
 use crate::api::call::Call;
 use crate::api::convert::{invalid, parse};
 use crate::limits::{GUEST_REPORT_SILENCE_MS, OFFERED_VOLUMES_MAX};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::server::guests::GuestReport;
-use crate::snapshot_jobs::FreezeNews;
+use crate::snapshot_jobs::FreezeResponse;
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 
 pub(super) async fn report_guests(call: Call, request: ReportGuestsRequest) -> Result<ReportGuestsResponse, Status> {
-    let heard = call.look(move |world, access| {
-        world.check_leads()?;
+    let recorded = call.read_local(move |world, access| {
+        world.check_leader()?;
         if request.plugged.len().max(request.dead.len()).max(request.freezes.len()) > REPORTED_GUESTS_MAX {
             return Err(invalid(format!(
                 "report at most {REPORTED_GUESTS_MAX} guests at a time"
@@ -33,51 +33,52 @@ pub(super) async fn report_guests(call: Call, request: ReportGuestsRequest) -> R
         }
         let export = parse(&request.export_id, "the export's id")?;
         let mut report = GuestReport::default();
-        let mut answer = ReportGuestsResponse::default();
+        let mut response = ReportGuestsResponse::default();
         for (name, guest) in &request.plugged {
             let id = world.state.names().get(name).copied();
-            let id = id.filter(|id| world.reaches(access, Rpc::ReportGuests, *id));
-            report.plugged.extend(id.map(|id| (id, line(guest))));
+            let id = id.filter(|id| world.may_access(access, Rpc::ReportGuests, *id));
+            report.plugged.extend(id.map(|id| (id, single_line(guest))));
         }
         for dead in request.dead {
             let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest's id")?);
-            if world.reaches(access, Rpc::ReportGuests, id) && world.state.volumes()[&id].guests.name() == Some(name) {
+            if world.may_access(access, Rpc::ReportGuests, id) && world.state.volumes()[&id].guests.name() == Some(name)
+            {
                 report.dead.insert((id, name));
             } else {
-                answer.forgotten.push(dead);
+                response.forgotten.push(dead);
             }
         }
-        world.soft.guests.hear(&access.name, export, report, world.now);
-        answer.freezes = freeze_orders(world, access, export, &request.freezes);
+        world.leader.guests.record(&access.name, export, report, world.now);
+        response.freezes = freeze_orders(world, access, export, &request.freezes);
         if let Some(event) = request.volumes_after_event {
-            (answer.volumes, answer.last_event) = volumes_after(world, access, event);
+            (response.volumes, response.last_event) = volumes_after(world, access, event);
         }
-        Ok(answer)
+        Ok(response)
     });
-    heard.await
+    recorded.await
 }
 
-fn line(text: &str) -> String {
+fn single_line(text: &str) -> String {
     let fitting = text
         .char_indices()
         .take_while(|(at, c)| at + c.len_utf8() <= GUEST_MESSAGE_BYTES_MAX);
     FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
 }
 
-/// Records the export's `answers` to freeze orders, and returns the orders that are still pending.
+/// Records the export's `responses` to freeze orders, and returns the orders that are still pending.
 fn freeze_orders(
-    world: &mut World<'_>,
+    world: &mut Context<'_>,
     access: &Access,
     export: ExportId,
-    answers: &[FreezeAnswer],
+    responses: &[FreezeAnswer],
 ) -> Vec<FreezeOrder> {
-    let jobs = &mut world.soft.snapshot_jobs;
+    let jobs = &mut world.leader.snapshot_jobs;
     for order in jobs.freeze_orders(&access.name, export) {
-        if let Some(answer) = answers.iter().find(|answer| answer.id == order.id) {
-            order.heard(match &answer.failure {
-                Some(why) => FreezeNews::Failed(line(why)),
-                None if answer.thawed => FreezeNews::Thawed,
-                None => FreezeNews::Frozen,
+        if let Some(response) = responses.iter().find(|response| response.id == order.id) {
+            order.handle_response(match &response.failure {
+                Some(why) => FreezeResponse::Failed(single_line(why)),
+                None if response.thawed => FreezeResponse::Thawed,
+                None => FreezeResponse::Frozen,
             });
         }
     }
@@ -85,14 +86,14 @@ fn freeze_orders(
         id: order.id.clone(),
         guest: Some(order.guest.clone().into()),
         thaw: order.thaws,
-        resumes: order.news.is_some(),
+        resumes: order.response.is_some(),
     });
     open.take(REPORTED_GUESTS_MAX).collect()
 }
 
 /// Returns the volume names that have appeared since event `last`, and the event id to pass next time. If `last` is 0
 /// or unknown, returns the first page of all names.
-fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
+fn volumes_after(world: &Context<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
     use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
     let state = world.state;
     let mut names = Vec::new();
@@ -109,44 +110,46 @@ fn volumes_after(world: &World<'_>, access: &Access, mut last: u64) -> (Vec<Stri
             event.kind,
             VolumeCreated | VolumeCloned | VolumeRenamed | VolumeRestored | VolumeAdopted
         ) {
-            let id = event.volume.filter(|id| world.reaches(access, Rpc::ReportGuests, *id));
+            let id = event
+                .volume
+                .filter(|id| world.may_access(access, Rpc::ReportGuests, *id));
             names.extend(id.map(|id| state.volumes()[&id].name.clone()));
         }
     }
     (names, last)
 }
 
-impl World<'_> {
+impl Context<'_> {
     /// Fails if a VM has the volume plugged in. Uses the exports' reports, because the replicated state only knows
     /// guests that have accessed their disk.
-    pub(crate) fn check_unplugged(&self, selector: &Selector) -> Result<(), Refusal> {
+    pub(crate) fn check_unplugged(&self, selector: &VolumeRef) -> Result<(), Refusal> {
         let (id, volume) = self.state.find(selector)?;
-        let Some(guest) = self.soft.guests.plugged_into(id, self.now) else {
+        let Some(guest) = self.leader.guests.plugged_into(id, self.now) else {
             return Ok(());
         };
-        let words = format!(
+        let message = format!(
             "volume `{}` is in use by {guest}: unplug it there first, or say --force",
             volume.name
         );
-        Err(Refusal::new(Code::VolumeAttached, words))
+        Err(Refusal::new(Code::VolumeAttached, message))
     }
 
     /// Returns whether the guest of volume `id` is served, unreachable or dead. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
         let volume = &self.state.volumes()[&id];
-        let reports = &self.soft.guests;
+        let reports = &self.leader.guests;
         let Some(guest) = volume
             .guests
             .named()
-            .filter(|guest| self.leads && guest.process.is_some())
+            .filter(|guest| self.is_leader && guest.process.is_some())
         else {
             return GuestState::Unspecified;
         };
         let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());
-        let has_listened = self.now >= self.soft.heal.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+        let has_listened = self.now >= self.leader.heal.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
         match holder {
             _ if reports.is_dead(id, guest.name) => GuestState::Dead,
-            Some(holder) if reports.is_heard(&holder.principal, guest.export, self.now) => GuestState::Served,
+            Some(holder) if reports.is_reporting(&holder.principal, guest.export, self.now) => GuestState::Served,
             Some(_) if !has_listened => GuestState::Unspecified,
             _ => GuestState::Unreachable,
         }

@@ -15,14 +15,14 @@ use cairn_proto::time::Time;
 use cairn_trust::Role;
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{invalid, members};
 use crate::api::explain::with_clones;
 use crate::limits::{CONNECT_BACK_MS, LEAVING_MS, META_MEMBERS_MAX};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::model::DeviceState;
-use crate::state::stop::Outage;
+use crate::state::outage::Outage;
 use crate::state::{Refusal, State};
 
 service! {
@@ -35,7 +35,7 @@ service! {
 /// The leader's in-memory record of the shutdowns it has approved and the member ids it has offered to hosts. Advisory
 /// only: data safety does not depend on it.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct HostApprovals {
     /// Nodes whose shutdown was approved, with the time until which each counts as stopped.
     leaving_nodes: BTreeMap<NodeId, Time>,
     leaving_members: BTreeMap<u64, Time>,
@@ -44,7 +44,7 @@ pub(crate) struct Told {
     offered_ids: BTreeMap<String, u64>,
 }
 
-impl Told {
+impl HostApprovals {
     fn offer_id(&mut self, state: &State, caller: &str) -> u64 {
         let offered = &mut self.offered_ids;
         offered.retain(|_, id| !state.members().contains_key(id) && !state.was_member(*id));
@@ -68,18 +68,18 @@ fn node_named(state: &State, name: &str) -> Option<NodeId> {
 async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostResponse, Status> {
     let address = Some(&request.address).filter(|address| !address.is_empty());
     let address = address.map(|address| address.parse::<SocketAddr>()).transpose();
-    let address = address.map_err(|_| refuse(invalid("write the address as IP:PORT")))?;
+    let address = address.map_err(|_| refusal_status(invalid("write the address as IP:PORT")))?;
     let read = call.read(move |world, access| {
-        world.check_leads()?;
+        world.check_leader()?;
         if address.is_some() || !request.node.is_empty() {
             access.check(Rpc::Leave)?;
         }
         let state = world.state;
         let node = node_named(world.state, &request.node);
         let devices = node.into_iter().flat_map(|node| state.devices_of(node));
-        let up = devices.filter(|(id, device)| device.state == DeviceState::Active && world.hears(id));
+        let up = devices.filter(|(id, device)| device.state == DeviceState::Active && world.is_device_live(id));
         let up = Vec::from_iter(up.map(|(id, _)| id));
-        let io_engines = BTreeSet::from_iter(up.iter().filter_map(|id| world.soft.io_engine(id)));
+        let io_engines = BTreeSet::from_iter(up.iter().filter_map(|id| world.leader.io_engine(id)));
         let gets_id = request.wants_member_id && access.roles.has(Role::Operator);
         Ok(CheckHostResponse {
             unix_ms: world.clocks().stamp_ms(),
@@ -87,26 +87,27 @@ async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostRe
             node_principal: node.map(|node| state.nodes()[&node].principal.clone()),
             devices_up: up.len() as u32,
             io_engines: io_engines.into_iter().map(str::to_string).collect(),
-            member_id: gets_id.then(|| world.soft.hosts.offer_id(state, &access.name)),
+            member_id: gets_id.then(|| world.leader.hosts.offer_id(state, &access.name)),
         })
     });
-    let mut answer = read.await?;
+    let mut response = read.await?;
     if let Some(address) = address {
         let connect = tokio::net::TcpStream::connect(address);
-        answer.unreachable = match tokio::time::timeout(Duration::from_millis(CONNECT_BACK_MS), connect).await {
+        response.unreachable = match tokio::time::timeout(Duration::from_millis(CONNECT_BACK_MS), connect).await {
             Ok(connected) => connected.err().map(|error| error.to_string()),
             Err(_) => Some("no answer".to_string()),
         };
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn leave(call: Call, request: LeaveRequest) -> Result<LeaveResponse, Status> {
-    call.read(move |world, access| judge(world, access, &request)).await
+    call.read(move |world, access| decide_leave(world, access, &request))
+        .await
 }
 
-fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Result<LeaveResponse, Refusal> {
-    world.check_leads()?;
+fn decide_leave(world: &mut Context<'_>, access: &Access, request: &LeaveRequest) -> Result<LeaveResponse, Refusal> {
+    world.check_leader()?;
     let state = world.state;
     let now = world.now;
     let node = node_named(state, &request.node);
@@ -114,22 +115,22 @@ fn judge(world: &mut World<'_>, access: &Access, request: &LeaveRequest) -> Resu
     if member.is_some() || node.is_some_and(|node| state.nodes()[&node].principal != access.name) {
         access.check(Rpc::SetMaintenance)?;
     }
-    world.soft.hosts.leaving_nodes.retain(|_, until| *until > now);
-    world.soft.hosts.leaving_members.retain(|_, until| *until > now);
-    let needed = needed(world, node, member);
+    world.leader.hosts.leaving_nodes.retain(|_, until| *until > now);
+    world.leader.hosts.leaving_members.retain(|_, until| *until > now);
+    let needed = shutdown_blocker(world, node, member);
     if needed.is_none() {
-        let told = &mut world.soft.hosts;
+        let approvals = &mut world.leader.hosts;
         let until = now + Duration::from_millis(LEAVING_MS);
-        told.leaving_nodes.extend(node.map(|node| (node, until)));
-        told.leaving_members.extend(member.map(|member| (member, until)));
+        approvals.leaving_nodes.extend(node.map(|node| (node, until)));
+        approvals.leaving_members.extend(member.map(|member| (member, until)));
     }
     Ok(LeaveResponse { needed })
 }
 
 /// Returns the reason why running guests still need `node` or the metadata server `member`, or `None` if both may stop.
-fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
+fn shutdown_blocker(world: &Context<'_>, node: Option<NodeId>, member: Option<u64>) -> Option<String> {
     let state = world.state;
-    let told = &world.soft.hosts;
+    let approvals = &world.leader.hosts;
     let mut held = state
         .watchlist()
         .clients
@@ -142,18 +143,18 @@ fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Optio
     }
     // A guest that has just attached has not reported yet, so every guest counts as alive until it is known to be dead.
     let has_guest = |id: &VolumeId| {
-        state.volumes()[id].is_held_for_guest() && world.soft.heal.displaceable(*id, state, world.now).is_none()
+        state.volumes()[id].is_held_for_guest() && world.leader.heal.displaceable(*id, state, world.now).is_none()
     };
     held.find(|id| has_guest(id))?;
 
-    let is_leaving = |id: &DeviceId| told.leaving_nodes.contains_key(&state.devices()[id].node);
+    let is_leaving = |id: &DeviceId| approvals.leaving_nodes.contains_key(&state.devices()[id].node);
     let own = node
         .into_iter()
         .flat_map(|node| state.devices_of(node))
         .map(|(id, _)| *id);
-    let own = Vec::from_iter(own.filter(|id| world.hears(id)));
+    let own = Vec::from_iter(own.filter(|id| world.is_device_live(id)));
     let outage = Outage::new(state, own.clone(), |group, id| {
-        !is_leaving(id) && world.is_sound(group, id)
+        !is_leaving(id) && world.is_replica_healthy(group, id)
     });
     let stopped = with_clones(world, &outage.stopped, |id| own.contains(id) || is_leaving(id));
     let count = stopped.iter().filter(|id| has_guest(id)).count();
@@ -163,7 +164,7 @@ fn needed(world: &World<'_>, node: Option<NodeId>, member: Option<u64>) -> Optio
 
     // Meta must keep its quorum: exports call it to release their volumes, and waiting hosts call it to leave.
     let mut staying = members(world);
-    staying.retain(|it| it.state() == admin::State::Up && !told.leaving_members.contains_key(&it.id));
+    staying.retain(|it| it.state() == admin::State::Up && !approvals.leaving_members.contains_key(&it.id));
     let is_needed = staying.iter().any(|it| Some(it.id) == member) && (staying.len() - 1) * 2 <= state.members().len();
     is_needed.then(|| "volumes are in use, and the metadata servers would lose their majority".to_string())
 }

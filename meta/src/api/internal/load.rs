@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::api::call::Call;
 use crate::api::convert::{device_id, invalid};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::Refusal;
 
 service! {
@@ -21,22 +21,22 @@ service! {
 
 async fn report_volume_load(call: Call, request: ReportVolumeLoadRequest) -> Result<ReportLoadResponse, Status> {
     check_count(request.volumes.len())?;
-    let answer = call.look(move |world, access| {
-        let answer = prepare(world)?;
+    let response = call.read_local(move |world, access| {
+        let response = prepare(world)?;
         for sample in request.volumes {
             if world.holds(access, VolumeId(sample.volume_id)) {
-                world.soft.load.heard_volume(world.now, sample);
+                world.leader.load.record_volume(world.now, sample);
             }
         }
-        Ok(answer)
+        Ok(response)
     });
-    answer.await
+    response.await
 }
 
 async fn report_device_load(call: Call, request: ReportDeviceLoadRequest) -> Result<ReportLoadResponse, Status> {
     check_count(request.devices.len())?;
-    let answer = call.look(move |world, access| {
-        let answer = prepare(world)?;
+    let response = call.read_local(move |world, access| {
+        let response = prepare(world)?;
         let slow_after = Duration::from_millis(world.state.settings().slow_after_ms);
         for sample in request.devices {
             let id = device_id(sample.device.as_ref())?;
@@ -46,18 +46,21 @@ async fn report_device_load(call: Call, request: ReportDeviceLoadRequest) -> Res
                 .get(&id)
                 .filter(|it| it.principal == access.name && it.is_in_use());
             if let Some(medium) = own.and_then(|device| device.medium()) {
-                world.soft.load.heard_device(world.now, id, medium, sample, slow_after);
+                world
+                    .leader
+                    .load
+                    .record_device(world.now, id, medium, sample, slow_after);
             }
         }
-        Ok(answer)
+        Ok(response)
     });
-    answer.await
+    response.await
 }
 
 fn check_count(samples: usize) -> Result<(), Status> {
     match samples {
         ..=LOAD_SAMPLES_MAX => Ok(()),
-        _ => Err(crate::api::call::refuse(invalid(format!(
+        _ => Err(crate::api::call::refusal_status(invalid(format!(
             "a report has at most {LOAD_SAMPLES_MAX} samples"
         )))),
     }
@@ -65,10 +68,10 @@ fn check_count(samples: usize) -> Result<(), Status> {
 
 /// Removes expired load samples before a new report is stored, and returns the response, which sets the reporting
 /// interval.
-fn prepare(world: &mut World<'_>) -> Result<ReportLoadResponse, Refusal> {
-    world.check_leads()?;
+fn prepare(world: &mut Context<'_>) -> Result<ReportLoadResponse, Refusal> {
+    world.check_leader()?;
     let state = world.state;
-    let load = &mut world.soft.load;
+    let load = &mut world.leader.load;
     let attached = state.watchlist().clients.values().map(|held| held.volumes.len());
     let medium = |id: &DeviceId| state.devices().get(id).filter(|it| it.is_in_use())?.medium();
     load.sweep(world.now, || attached.sum::<usize>() + state.devices().len(), medium);

@@ -11,10 +11,10 @@ use cairn_proto::level::Level;
 use cairn_trust::Identity;
 use tonic::Status;
 
-use super::movers::line;
-use crate::api::call::{Call, Calls};
+use super::movers::single_line;
+use crate::api::call::{Call, ServiceContext};
 use crate::api::router::RequestStream;
-use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, TEXT_BYTES_MAX};
+use crate::limits::{MEMBER_RESPONSE_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::log::snapshot_file;
 use crate::server::driver::{Event, Failure};
 use crate::server::streams;
@@ -25,7 +25,7 @@ service! {
     "cairn.internal.v1.Members" {
         Deliver: client_streaming(deliver),
         FetchSnapshot: server_streaming(fetch_snapshot),
-        Relay: unary(super::relay::take_batch),
+        Relay: unary(super::relay::process_batch),
         AddMember: unary(add_member),
     }
 }
@@ -34,7 +34,7 @@ fn refuse(code: Code, message: impl Into<String>) -> Status {
     Failure::from(Refusal::new(code, message)).into()
 }
 
-impl Calls {
+impl ServiceContext {
     fn check_piece(&self, piece: &RaftPiece, message: usize) -> Result<(), Status> {
         self.handle
             .succession
@@ -67,7 +67,7 @@ impl Calls {
         if cluster_id.is_empty() {
             return Ok(());
         }
-        let check = self.handle.look(move |world| match world.state.cluster() {
+        let check = self.handle.read_local(move |world| match world.state.cluster() {
             Some(own) if own.0[..] != cluster_id[..] => Err(Refusal::new(
                 Code::ForeignCluster,
                 "this metadata server belongs to another cluster: are two addresses mixed up?",
@@ -81,8 +81,8 @@ impl Calls {
 /// Rejects a new Raft member that does not respond at `address`, because it would count towards the quorum and never
 /// vote: 1. One of three members is down. 2. The other two add a fourth. 3. From then on every commit needs three
 /// members, including the commit that would remove the fourth.
-async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<(), Status> {
-    let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
+async fn check_reachable(identity: &Identity, id: u64, address: &str) -> Result<(), Status> {
+    let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_RESPONSE_MS));
     let found = match client.status_of(address).await {
         Ok(status) if status.answered_by == id => return Ok(()),
         Ok(status) => format!("metadata server {} answers there", status.answered_by),
@@ -97,8 +97,11 @@ async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<()
     ))
 }
 
-async fn fetch_snapshot(call: Call, request: FetchSnapshotRequest) -> Result<streams::Pieces<SnapshotPiece>, Status> {
-    call.look(|_, _| Ok(())).await?;
+async fn fetch_snapshot(
+    call: Call,
+    request: FetchSnapshotRequest,
+) -> Result<streams::PieceStream<SnapshotPiece>, Status> {
+    call.read_local(|_, _| Ok(())).await?;
     call.calls
         .handle
         .succession
@@ -112,7 +115,7 @@ async fn fetch_snapshot(call: Call, request: FetchSnapshotRequest) -> Result<str
 }
 
 async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<DeliverResponse, Status> {
-    call.look(|_, _| Ok(())).await?;
+    call.read_local(|_, _| Ok(())).await?;
     let mut message = Vec::new();
     let mut checked = false;
     loop {
@@ -133,14 +136,14 @@ async fn deliver(call: Call, mut stream: RequestStream<RaftPiece>) -> Result<Del
             let from = piece.from;
             let address = piece.from_address;
             let directory = piece.from_directory;
-            match call.calls.handle.offer(Event::Message {
+            match call.calls.handle.try_send(Event::Message {
                 from,
                 address,
                 directory,
                 unix_ms: piece.unix_ms,
                 program: Program {
-                    host: line(&piece.host, TEXT_BYTES_MAX),
-                    version: line(&piece.version, TEXT_BYTES_MAX),
+                    host: single_line(&piece.host, TEXT_BYTES_MAX),
+                    version: single_line(&piece.version, TEXT_BYTES_MAX),
                     level: Level(piece.feature_level),
                     run: piece.run,
                 },
@@ -165,14 +168,14 @@ async fn add_member(call: Call, request: AddMemberRequest) -> Result<AddMemberRe
         directory,
         level: call.level(),
     };
-    let asked = command.clone();
-    let is_new = call.look(move |world, _| {
-        world.check_leads()?;
-        world.state.check_add_member(&asked)?;
+    let requested = command.clone();
+    let is_new = call.read_local(move |world, _| {
+        world.check_leader()?;
+        world.state.check_add_member(&requested)?;
         Ok(!world.state.members().contains_key(&id))
     });
     if is_new.await? {
-        check_answers(call.calls.identity(), id, &command.address).await?;
+        check_reachable(call.calls.identity(), id, &command.address).await?;
     }
     call.propose(move |_, _| Ok(command.into()), |_, _| AddMemberResponse {})
         .await

@@ -12,41 +12,41 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::backups::lists::is_ready;
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::invalid;
-use crate::limits::{ATTEND_POLL_MS, ATTEND_WAIT_MS, PAGE_MAX, TEXT_BYTES_MAX};
-use crate::offsite::movers::{Mover, MoverId};
-use crate::server::driver::World;
-use crate::state::offsite::{
-    Damage, End, Failure, FinishJob, JobKind, METADATA_ID, check_store_name, no_job, tenant_of,
+use crate::backups::movers::{Mover, MoverId};
+use crate::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX, TEXT_BYTES_MAX};
+use crate::server::driver::Context;
+use crate::state::backups::{
+    Damage, FinishJob, JobFailureReason, JobKind, JobResult, METADATA_ID, check_store_name, no_job, tenant_of,
 };
 use crate::state::{Refusal, State};
 
 service! {
     "cairn.internal.v1.Movers" {
-        Attend: unary(attend),
+        Attend: unary(handle_poll_jobs),
         FinishJob: unary(finish_job),
-        AnswerQuery: unary(answer_query),
+        AnswerQuery: unary(handle_query_response),
         ListLastRuns: unary(list_last_runs),
     }
 }
 
 /// Truncates `text` to `bytes_max` bytes and joins it into one line. Movers forward arbitrary error text from a backup
 /// store's server.
-pub(super) fn line(text: &str, bytes_max: usize) -> String {
-    let lines = FreeText(text).cut(bytes_max).0.lines().map(str::trim);
+pub(super) fn single_line(text: &str, bytes_max: usize) -> String {
+    let lines = FreeText(text).truncate(bytes_max).0.lines().map(str::trim);
     FreeText(&Vec::from_iter(lines).join(" ")).to_line()
 }
 
-fn bounded(failure: JobFailure) -> JobFailure {
+fn truncate_failure(failure: JobFailure) -> JobFailure {
     // Strip the error code from the message, because it is appended again for display.
     let message = failure.message.replace(&format!(" ({})", failure.code), "");
-    JobFailure::new(failure.known_code(), line(&message, JOB_TEXT_BYTES_MAX))
+    JobFailure::new(failure.known_code(), single_line(&message, JOB_TEXT_BYTES_MAX))
 }
 
-async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse, Status> {
+async fn handle_poll_jobs(call: Call, mut request: AttendRequest) -> Result<AttendResponse, Status> {
     if request.stores.len() > STORES_MAX || request.jobs.len().max(request.queries.len()) > PAGE_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a mover has at most {STORES_MAX} stores, and a few jobs"
         ))));
     }
@@ -54,84 +54,84 @@ async fn attend(call: Call, mut request: AttendRequest) -> Result<AttendResponse
         .stores
         .iter()
         .try_for_each(|name| check_store_name(name))
-        .map_err(refuse)?;
+        .map_err(refusal_status)?;
     request
         .jobs
         .values_mut()
-        .for_each(|it| it.phase = line(&it.phase, TEXT_BYTES_MAX));
+        .for_each(|it| it.phase = single_line(&it.phase, TEXT_BYTES_MAX));
     let id = (call.caller.name.clone(), request.mover);
     let report = Mover {
-        host: line(&request.host, TEXT_BYTES_MAX),
-        version: line(&request.version, TEXT_BYTES_MAX),
+        host: single_line(&request.host, TEXT_BYTES_MAX),
+        version: single_line(&request.version, TEXT_BYTES_MAX),
         level: call.level(),
         stores: request.stores.into_iter().collect(),
         jobs: request.jobs,
         ..Mover::default()
     };
     let mover = id.clone();
-    let told = report.clone();
+    let reported = report.clone();
     let leaving = request.leaving;
-    let heard = call.look(move |world, _| {
-        world.check_leads()?;
-        let movers = &mut world.soft.offsite.movers;
+    let recorded = call.read_local(move |world, _| {
+        world.check_leader()?;
+        let movers = &mut world.leader.backups.movers;
         if leaving {
             movers.leave(&mover);
             return Ok(());
         }
-        movers.heard(
+        movers.record_report(
             world.state,
             &mover,
             Mover {
-                heard: world.now,
-                ..told
+                last_seen: world.now,
+                ..reported
             },
         )
     });
-    heard.await?;
+    recorded.await?;
     if leaving {
         return Ok(AttendResponse::default());
     }
-    let end = Instant::now() + Duration::from_millis(ATTEND_WAIT_MS);
+    let end = Instant::now() + Duration::from_millis(MOVER_WAIT_MS);
     loop {
         // Sleep first, so that a mover that is slow to stop a job does not call in a tight loop.
-        tokio::time::sleep(Duration::from_millis(ATTEND_POLL_MS)).await;
+        tokio::time::sleep(Duration::from_millis(MOVER_POLL_MS)).await;
         let id = id.clone();
-        let mut answer = call.look(move |world, _| work_for(world, &id)).await?;
-        answer.queries.retain(|it| !request.queries.contains(&it.id));
-        let has_news = !answer.queries.is_empty() || answer.jobs.iter().map(|it| &it.id).ne(report.jobs.keys());
+        let mut response = call.read_local(move |world, _| work_for(world, &id)).await?;
+        response.queries.retain(|it| !request.queries.contains(&it.id));
+        let has_news = !response.queries.is_empty() || response.jobs.iter().map(|it| &it.id).ne(report.jobs.keys());
         if has_news || Instant::now() >= end {
-            return Ok(answer);
+            return Ok(response);
         }
     }
 }
 
-fn work_for(world: &mut World<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
-    world.check_leads()?;
+fn work_for(world: &mut Context<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
+    world.check_leader()?;
     // Return an error, because an empty response would make the mover stop its jobs.
     let unknown = || Refusal::new(cairn_api::Code::Busy, "the leader has changed: report again");
-    let stores = world.soft.offsite.movers.get(id).ok_or_else(unknown)?.stores.clone();
+    let stores = world.leader.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
     // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
     let is_sure = world.check_ids_are_new().is_ok();
-    let mut movers = std::mem::take(&mut world.soft.offsite.movers);
+    let mut movers = std::mem::take(&mut world.leader.backups.movers);
     let jobs = movers.assign(world.state, world.now, id, |job| is_sure && is_ready(world, job));
-    world.soft.offsite.movers = movers;
+    world.leader.backups.movers = movers;
     Ok(AttendResponse {
         jobs: jobs.into_iter().map(|id| to_job(world.state, id)).collect(),
-        queries: world.soft.offsite.queries.assign(id, &stores, world.now),
+        queries: world.leader.backups.queries.assign(id, &stores, world.now),
     })
 }
 
 fn to_job(state: &State, id: u64) -> MoverJob {
-    let job = &state.offsite.open[&id];
-    let order = job.order.clone();
-    let known = order.owner.and_then(|id| state.offsite.series_in(&order.store, id));
+    let job = &state.backups.open[&id];
+    let order = job.spec.clone();
+    let known = order.owner.and_then(|id| state.backups.series_in(&order.store, id));
     let is_past = order.restore.as_ref().is_some_and(|it| it.as_of_ms.is_some());
     let known = known.filter(|it| !is_past && (order.series.is_empty() || order.series == it.id));
     let volume = order.target().unwrap_or(&order.volume).to_string();
     MoverJob {
         id,
-        kind: order.kind.shown().into(),
-        store_id: state.offsite.stores[&order.store].id.clone(),
+        kind: order.kind.to_proto().into(),
+        store_id: state.backups.stores[&order.store].id.clone(),
         store: order.store,
         series: known.map_or(order.series, |it| it.id.clone()),
         last_run: known.map(|it| it.run.clone()).unwrap_or_default(),
@@ -161,8 +161,8 @@ async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<List
     let page = call.read(move |world, _| {
         let state = world.state;
         let mut page = ListLastRunsResponse::default();
-        let number = state.offsite.stores.get(&request.store).map(|it| it.number);
-        let all = state.offsite.series.range((VolumeId(request.from_volume_id), 0)..);
+        let number = state.backups.stores.get(&request.store).map(|it| it.number);
+        let all = state.backups.series.range((VolumeId(request.from_volume_id), 0)..);
         for (count, ((owner, store), series)) in all.enumerate() {
             if count >= PAGE_MAX && owner.0 > request.from_volume_id {
                 page.next_volume_id = Some(owner.0);
@@ -186,25 +186,25 @@ async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<List
 async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {
     let id = request.id;
     let mover = (call.caller.name.clone(), request.mover);
-    let name = |text: &str| line(text, TEXT_BYTES_MAX);
+    let name = |text: &str| single_line(text, TEXT_BYTES_MAX);
     let result = request.result.unwrap_or_default();
     let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).map(|it| {
         let volume = name(&it.volume);
-        let message = line(&it.message, JOB_TEXT_BYTES_MAX);
+        let message = single_line(&it.message, JOB_TEXT_BYTES_MAX);
         (name(&it.series), Damage { volume, message })
     });
     let finish = FinishJob {
         id,
-        end: Box::new(End {
+        end: Box::new(JobResult {
             time_ms: 0,
             failure: request
                 .failure
-                .map(bounded)
-                .map(|JobFailure { code, message }| Failure { code, message }),
+                .map(truncate_failure)
+                .map(|JobFailure { code, message }| JobFailureReason { code, message }),
             volume_bytes: result.volume_bytes,
             store_bytes: result.store_bytes,
             lost_bytes: result.lost_bytes,
-            note: line(result.note(), JOB_TEXT_BYTES_MAX),
+            note: single_line(result.note(), JOB_TEXT_BYTES_MAX),
         }),
         store_id: name(&request.store_id),
         series: name(&request.series),
@@ -217,39 +217,39 @@ async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobRe
             // Only the job's current mover may finish it. 1. A mover stalls, and another takes over its job. 2. The
             // first resumes and finds its run superseded. 3. Its failure would end the job and delete the snapshot that
             // the second is reading.
-            match world.soft.offsite.movers.holder_of(id) {
+            match world.leader.backups.movers.holder_of(id) {
                 Some((holder, _)) if *holder != mover => Err(no_job(id)),
                 _ => world.check_ids_are_new().map(|()| finish.into()),
             }
         },
-        move |_, world| note_end(world, id),
+        move |_, world| record_job_end(world, id),
     );
     finished.await.map(|()| FinishJobResponse {})
 }
 
-fn note_end(world: &mut World<'_>, id: u64) {
-    let now_ms = world.clocks().passed_ms();
-    let watch = &mut world.soft.offsite;
-    let Ok(job) = world.state.offsite.job(id) else { return };
+fn record_job_end(world: &mut Context<'_>, id: u64) {
+    let now_ms = world.clocks().expiry_ms();
+    let watch = &mut world.leader.backups;
+    let Ok(job) = world.state.backups.job(id) else { return };
     let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
     let result = if has_failed { "failed" } else { "done" };
-    metrics::counter!("cairn_meta_jobs_ended_total", "kind" => job.order.kind.shown().as_str(), "result" => result)
+    metrics::counter!("cairn_meta_jobs_ended_total", "kind" => job.spec.kind.to_proto().as_str(), "result" => result)
         .increment(1);
-    if let Some(owner) = job.order.owner {
+    if let Some(owner) = job.spec.owner {
         watch.survey.visit(world.state, &watch.movers, owner, now_ms);
     }
 }
 
-async fn answer_query(call: Call, mut answer: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {
-    answer.failure = answer.failure.map(bounded);
-    answer.damage.truncate(DAMAGED_SERIES_MAX);
-    answer
+async fn handle_query_response(call: Call, mut response: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {
+    response.failure = response.failure.map(truncate_failure);
+    response.damage.truncate(DAMAGED_SERIES_MAX);
+    response
         .damage
         .iter_mut()
-        .for_each(|it| it.message = line(&it.message, JOB_TEXT_BYTES_MAX));
-    let passed_on = call.look(move |world, _| {
-        world.check_leads()?;
-        world.soft.offsite.queries.answered(answer);
+        .for_each(|it| it.message = single_line(&it.message, JOB_TEXT_BYTES_MAX));
+    let passed_on = call.read_local(move |world, _| {
+        world.check_leader()?;
+        world.leader.backups.queries.record_response(response);
         Ok(AnswerQueryResponse {})
     });
     passed_on.await

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::relay;
 use super::revoked::{get_revoked, restore_revoked, revoked_list};
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::*;
 use crate::api::{convert, recovery};
 use crate::limits::{
@@ -24,8 +24,8 @@ use crate::limits::{
     RESTART_SETTLE_MS, USAGE_PAGE_MAX,
 };
 use crate::retention::ViewBytes;
-use crate::server::driver::World;
-use crate::server::soft::Looked;
+use crate::server::driver::Context;
+use crate::server::leader::InventoryStamp;
 use crate::state::access::Access;
 use crate::state::command::{self, DeviceRegistration};
 use crate::state::recovery::NO_RUN;
@@ -45,8 +45,8 @@ service! {
 
 /// Checks that this server is the leader, and that node `id` is registered by the caller's principal and by `run`, the
 /// id of the node's current process.
-fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
-    world.check_leads()?;
+fn check_node(world: &Context<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
+    world.check_leader()?;
     match world.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
         None => Err(Refusal::new(
             Code::NodeNotFound,
@@ -71,17 +71,17 @@ fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> 
 }
 
 /// Whether `device` belongs to `node` and to the caller's principal. A node may report only on its own devices.
-fn is_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
+fn is_own(world: &Context<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
     let known = world.state.devices().get(device);
     known.is_some_and(|known| known.node == node && known.principal == access.name)
 }
 
-fn check_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> Result<(), Refusal> {
+fn check_own(world: &Context<'_>, access: &Access, node: NodeId, device: &DeviceId) -> Result<(), Refusal> {
     if is_own(world, access, node, device) {
         return Ok(());
     }
-    let words = format!("`{}` may not speak for device {device}: register it first", access.name);
-    Err(Refusal::new(Code::Denied, words))
+    let message = format!("`{}` may not speak for device {device}: register it first", access.name);
+    Err(Refusal::new(Code::Denied, message))
 }
 
 fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> {
@@ -103,7 +103,7 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
 /// Whether no node serves the device `uuid` any more, so that `node` may register it. A newly elected leader does not
 /// know this yet and returns a retryable error, because a final rejection would make the node abandon a device that was
 /// moved to it.
-fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
+fn may_displace(world: &Context<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
     let formats = world.state.devices_with(uuid);
     let mut is_free = true;
     for (id, device) in formats {
@@ -113,9 +113,9 @@ fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool,
             .get(&device.node)
             .is_none_or(|known| known.name != node);
         if is_elsewhere {
-            world.soft.check_known(id, world.now)?;
+            world.leader.check_known(id, world.now)?;
         }
-        is_free &= !world.soft.is_served(id, world.now);
+        is_free &= !world.leader.is_served(id, world.now);
     }
     Ok(is_free)
 }
@@ -124,10 +124,10 @@ fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool,
 /// signed by the root key (rule T1).
 async fn signed_part(
     call: &Call,
-    told: Option<&FoundVolume>,
-) -> Result<Option<cairn_proto::found::FoundVolume>, Status> {
-    let Some(told) = told else { return Ok(None) };
-    let mut found = recovery::found_volume(told).map_err(refuse)?;
+    reported: Option<&FoundVolume>,
+) -> Result<Option<cairn_proto::volume_report::VolumeReport>, Status> {
+    let Some(reported) = reported else { return Ok(None) };
+    let mut found = recovery::found_volume(reported).map_err(refusal_status)?;
     let own = call.calls.identity();
     found.retain_signed(&own.roots(), own.cluster());
     // Yield after checking signatures, because heartbeats share this thread.
@@ -137,18 +137,18 @@ async fn signed_part(
 
 async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
     if request.devices.len() > DEVICES_PER_NODE_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a node serves at most {DEVICES_PER_NODE_MAX} devices"
         ))));
     }
     let devices: Result<Vec<_>, Refusal> = request.devices.iter().map(registration).collect();
     let mut register = command::RegisterNode {
         name: request.name,
-        run: run_id(&request.run_id).map_err(refuse)?,
+        run: run_id(&request.run_id).map_err(refusal_status)?,
         domain: domain(request.location),
         version: FreeText(&request.version).to_line(),
         feature_level: request.feature_level,
-        devices: devices.map_err(refuse)?,
+        devices: devices.map_err(refusal_status)?,
     };
     let mut last_volumes = Vec::new();
     for device in &request.devices {
@@ -157,7 +157,7 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
     }
     let run = register.run;
     let incarnation = call.calls.succession().card_bytes();
-    let answer = call.propose(
+    let response = call.propose(
         move |world, _| {
             for device in &mut register.devices {
                 device.displace = may_displace(world, &register.name, device.id.uuid)?;
@@ -173,17 +173,20 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
                 .zip(last_volumes)
                 .filter(|(device, _)| device.refusal.is_none());
             let proven = proven.map(|(device, last)| (device.id, last));
-            world.soft.evidence.heard_registration(world.state, node, proven);
+            world.leader.evidence.record_registration(world.state, node, proven);
             let served = devices.iter().filter(|device| device.refusal.is_none());
             let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
             let state = world.state;
             let now = world.now;
-            if !world.soft.heal.has_left(node, run) {
-                world.soft.heard_node(node, now);
-                world.soft.heal.heard_start(node, &served, state, now);
+            if !world.leader.heal.has_shut_down(node, run) {
+                world.leader.handle_heartbeat(node, now);
+                world.leader.heal.handle_start(node, &served, state, now);
                 let settle = Duration::from_millis(RESTART_SETTLE_MS);
-                world.soft.registered.retain(|_, at| now.saturating_since(*at) < settle);
-                world.soft.registered.insert(node, now);
+                world
+                    .leader
+                    .registered
+                    .retain(|_, at| now.saturating_since(*at) < settle);
+                world.leader.registered.insert(node, now);
             }
             let device = |device: crate::state::DeviceOutcome| DeviceOutcome {
                 id: Some(device.id.into()),
@@ -193,7 +196,7 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
                     .map(|refusal| refusal.code.as_str().to_string())
                     .unwrap_or_default(),
                 message: device.refusal.map(|refusal| refusal.message).unwrap_or_default(),
-                forgot: device.forgot,
+                forgot: device.lost_writes,
             };
             RegisterNodeResponse {
                 incarnation,
@@ -209,21 +212,21 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
             }
         },
     );
-    answer.await
+    response.await
 }
 
 async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
     if request.relay {
-        return relay::pass_on(call, request).await;
+        return relay::forward(call, request).await;
     }
     let incarnation = call.calls.succession().card_bytes();
-    call.look(move |world, access| take_heartbeat(world, access, &request, incarnation))
+    call.read_local(move |world, access| process_heartbeat(world, access, &request, incarnation))
         .await
 }
 
 /// Processes a node's heartbeat, whether it came directly or through a relay, and builds the response.
-pub(super) fn take_heartbeat(
-    world: &mut World<'_>,
+pub(super) fn process_heartbeat(
+    world: &mut Context<'_>,
     access: &Access,
     request: &HeartbeatRequest,
     incarnation: Vec<u8>,
@@ -243,88 +246,92 @@ pub(super) fn take_heartbeat(
     let state = world.state;
     let now = world.now;
     check_node(world, access, node, run)?;
-    if request.leaving || world.soft.heal.has_left(node, run) {
-        world.soft.heal.heard_goodbye(node, run, state, now);
+    if request.leaving || world.leader.heal.has_shut_down(node, run) {
+        world.leader.heal.handle_shutdown(node, run, state, now);
         return Ok(HeartbeatResponse::default());
     }
     let last_volume = request.devices.iter().map(|device| device.last_volume_id).max();
     world
-        .soft
+        .leader
         .evidence
-        .check_proof_was_asked(state, node, last_volume.unwrap_or(0))?;
-    world.soft.heard_node(node, now);
+        .check_proof_requested(state, node, last_volume.unwrap_or(0))?;
+    world.leader.handle_heartbeat(node, now);
     world
-        .soft
+        .leader
         .heal
-        .heard_damaged(node, request.damaged.iter().copied().map(VolumeId), state);
+        .record_damaged(node, request.damaged.iter().copied().map(VolumeId), state);
     let task = |(volume, generation): (VolumeId, Generation)| RepairTask {
         volume_id: volume.0,
         generation_seen: generation.get(),
     };
     world
-        .soft
+        .leader
         .root_steps
         .nodes
         .insert(node, cairn_trust::RootStep(request.root_step));
     let leader = state.members().get(&world.status.id);
-    let mut answer = HeartbeatResponse {
+    let mut response = HeartbeatResponse {
         incarnation,
         heartbeat_interval_ms: NODE_HEARTBEAT_MS,
-        held_digest: world.soft.heal.heard_held(node, held, state, now),
-        locate: world.soft.disks.lights_of(state, node, &request.lights, now),
+        held_digest: world.leader.heal.record_held(node, held, state, now),
+        locate: world.leader.disks.sync_leds(state, node, &request.lights, now),
         members: convert::addresses(world),
-        policy_digest: world.soft.retention.policies.of(node).map(|policy| policy.digest),
+        policy_digest: world.leader.retention.policies.of(node).map(|policy| policy.digest),
         relay: relay::relay_of(world, node).unwrap_or_default(),
         leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
         revoked: Some(revoked_list(state)),
         feature_level: state.feature_level().0,
-        repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
+        repair_tasks: world.leader.heal.tasks_of(node).into_iter().map(task).collect(),
         ..HeartbeatResponse::default()
     };
-    exchange_marks(world, access, request, &mut answer);
-    let may_list = world.soft.listings.has_room(now);
+    exchange_marks(world, access, request, &mut response);
+    let may_list = world.leader.listings.has_capacity(now);
     for device in &request.devices {
         let report = device_report(device)?;
         let id = report.id;
         if !is_own(world, access, node, &id) {
             continue;
         }
-        let soft = &mut *world.soft;
-        soft.heard_served(id, now);
-        soft.weigh_report(&report, state);
-        let looked = Looked::at(&id, device.inventory_digest, state, &soft.heal);
-        let wants_inventory = soft.heard_device(report, looked, now);
-        let wants_usage = !soft.heal.usage.knows(&id);
+        let leader_state = &mut *world.leader;
+        leader_state.record_served(id, now);
+        leader_state.mark_if_urgent(&report, state);
+        let looked = InventoryStamp::at(&id, device.inventory_digest, state, &leader_state.heal);
+        let wants_inventory = leader_state.record_device(report, looked, now);
+        let wants_usage = !leader_state.heal.usage.has_full_report(&id);
         for (is_wanted, list) in [
-            (wants_inventory, &mut answer.send_inventory),
-            (wants_usage, &mut answer.send_usage),
+            (wants_inventory, &mut response.send_inventory),
+            (wants_usage, &mut response.send_usage),
         ] {
             if is_wanted && may_list {
-                soft.listings.ask(state.groups_on(&id).len(), now);
+                leader_state.listings.charge(state.groups_on(&id).len(), now);
                 list.push(id.into());
             }
         }
-        soft.disks.heard(state, id, device.hardware.as_ref());
-        soft.evidence.heard_last_volume(state, id, device.last_volume_id);
-        soft.heard_write_cache(&id, device.write_cache());
-        soft.set_io_engine(
+        leader_state.disks.record_hardware(state, id, device.hardware.as_ref());
+        leader_state
+            .evidence
+            .record_last_volume(state, id, device.last_volume_id);
+        leader_state.record_write_cache(&id, device.write_cache());
+        leader_state.set_io_engine(
             &id,
-            super::movers::line(&device.io_engine, crate::limits::TEXT_BYTES_MAX),
+            super::movers::single_line(&device.io_engine, crate::limits::TEXT_BYTES_MAX),
         );
-        soft.heard_memory(&id, device.memory);
-        answer.send_found.extend(state.wants_found(&id).then(|| id.into()));
-        answer
+        leader_state.record_memory(&id, device.memory);
+        response
+            .send_found
+            .extend(state.awaits_replica_report(&id).then(|| id.into()));
+        response
             .scrub
-            .extend(soft.heard_scrub(&id, device.scrub).then(|| id.into()));
+            .extend(leader_state.record_scrub(&id, device.scrub).then(|| id.into()));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn get_policy(call: Call, request: GetPolicyRequest) -> Result<Policy, Status> {
-    let answer = call.look(move |world, access| {
+    let response = call.read_local(move |world, access| {
         let node = NodeId(request.node_id);
         check_node(world, access, node, run_id(&request.run_id)?)?;
-        let policy = world.soft.retention.policies.of(node);
+        let policy = world.leader.retention.policies.of(node);
         let policy = policy.ok_or_else(|| Refusal::new(Code::Busy, "a new leader has no policy yet: try again"))?;
         let key = |(id, layer): &(VolumeId, Layer)| cairn_api::admin::SnapshotKey {
             volume_id: id.0,
@@ -336,50 +343,57 @@ async fn get_policy(call: Call, request: GetPolicyRequest) -> Result<Policy, Sta
             public: policy.public.iter().map(key).collect(),
         })
     });
-    answer.await
+    response.await
 }
 
-fn exchange_marks(world: &mut World<'_>, access: &Access, request: &HeartbeatRequest, answer: &mut HeartbeatResponse) {
+fn exchange_marks(
+    world: &mut Context<'_>,
+    access: &Access,
+    request: &HeartbeatRequest,
+    response: &mut HeartbeatResponse,
+) {
     let node = NodeId(request.node_id);
     let own = Vec::from_iter(
         request
             .marks
             .iter()
-            .filter_map(Mark::read)
+            .filter_map(Mark::to_mark)
             .filter(|(device, _)| is_own(world, access, node, device)),
     );
-    let (asked, interval_ms) = world.soft.heal.heard_marks(world.state, node, own, world.now);
-    answer.send_marks = asked.iter().map(|(device, mark)| Mark::new(*device, mark)).collect();
-    answer.heartbeat_interval_ms = interval_ms;
+    let (queries, interval_ms) = world.leader.heal.handle_marks(world.state, node, own, world.now);
+    response.send_marks = queries.iter().map(|(device, mark)| Mark::new(*device, mark)).collect();
+    response.heartbeat_interval_ms = interval_ms;
 }
 
 async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {
-    let answer = call.look(move |world, access| {
+    let response = call.read_local(move |world, access| {
         let node = NodeId(request.node_id);
         let device = device_id(request.device.as_ref())?;
         check_node(world, access, node, run_id(&request.run_id)?)?;
         check_own(world, access, node, &device)?;
-        heard_usage(world, device, &request).map(|()| ReportUsageResponse {})
+        record_usage(world, device, &request).map(|()| ReportUsageResponse {})
     });
-    answer.await
+    response.await
 }
 
 async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportFoundResponse, Status> {
     if request.volumes.len() > FOUND_PAGE_MAX {
-        return Err(refuse(invalid(format!("a page has at most {FOUND_PAGE_MAX} volumes"))));
+        return Err(refusal_status(invalid(format!(
+            "a page has at most {FOUND_PAGE_MAX} volumes"
+        ))));
     }
     let node = NodeId(request.node_id);
-    let run = run_id(&request.run_id).map_err(refuse)?;
+    let run = run_id(&request.run_id).map_err(refusal_status)?;
     let volumes = request.volumes.iter().map(recovery::found_volume);
     let mut found = command::NoteFound {
-        device: device_id(request.device.as_ref()).map_err(refuse)?,
+        device: device_id(request.device.as_ref()).map_err(refusal_status)?,
         incarnation: ClusterIncarnation(request.incarnation),
-        volumes: volumes.collect::<Result<_, _>>().map_err(refuse)?,
+        volumes: volumes.collect::<Result<_, _>>().map_err(refusal_status)?,
         last: request.last,
     };
     restore_revoked(&call, &request.revoked).await?;
     // Recovery trusts unsigned reports only if the root that signed the records is lost.
-    let former = call.look(|world, _| {
+    let former = call.read_local(|world, _| {
         let recovery = world.state.recovery();
         Ok((!recovery.has_new_root).then(|| recovery.former_roots.clone()))
     });
@@ -401,7 +415,7 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
             );
         }
     }
-    let make = move |world: &mut World<'_>, access: &Access| {
+    let make = move |world: &mut Context<'_>, access: &Access| {
         check_node(world, access, node, run)?;
         check_own(world, access, node, &found.device).map(|()| found.into())
     };
@@ -410,31 +424,31 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
 
 async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result<ReportInventoryResponse, Status> {
     if request.groups.len() > INVENTORY_PAGE_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a page of an inventory has at most {INVENTORY_PAGE_MAX} groups"
         ))));
     }
-    let run = run_id(&request.run_id).map_err(refuse)?;
-    let device = device_id(request.device.as_ref()).map_err(refuse)?;
+    let run = run_id(&request.run_id).map_err(refusal_status)?;
+    let device = device_id(request.device.as_ref()).map_err(refusal_status)?;
     let proof = signed_part(&call, request.proof.as_ref()).await?;
     // Use a linearizable read, so that the state includes any `Join` that reached the device before it began this page.
-    let answer = call.read(move |world, access| {
+    let response = call.read(move |world, access| {
         check_node(world, access, NodeId(request.node_id), run)?;
         check_own(world, access, NodeId(request.node_id), &device)?;
         if let Some(id) = world
-            .soft
+            .leader
             .evidence
-            .heard_inventory(world.state, device, &request, proof.as_ref())
+            .record_inventory(world.state, device, &request, proof.as_ref())
         {
             return Ok(ReportInventoryResponse {
                 drop: Vec::new(),
                 prove_volume_id: Some(id.0),
             });
         }
-        let looked = Looked::at(&device, request.inventory_digest, world.state, &world.soft.heal);
+        let looked = InventoryStamp::at(&device, request.inventory_digest, world.state, &world.leader.heal);
         world
-            .soft
-            .heard_inventory(device, request.page, request.last, looked, world.now);
+            .leader
+            .record_inventory(device, request.page, request.last, looked, world.now);
         let mut is_unneeded = |held: &HeldGroup| {
             let volume = VolumeId(held.volume_id);
             let Ok(index) = u8::try_from(held.index).map(GroupIndex) else {
@@ -442,11 +456,11 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
             };
             let id = GroupId { volume, index };
             let last = Epoch(held.epoch);
-            let heal = &mut world.soft.heal;
+            let heal = &mut world.leader.heal;
             let is_unneeded = heal.is_unneeded(world.state, id, &device, last, world.now);
             let group = world.state.groups().get(&id);
-            if !is_unneeded && group.is_some_and(|group| group.named().all(|named| *named != device)) {
-                world.soft.look_again(&device);
+            if !is_unneeded && group.is_some_and(|group| group.listed_devices().all(|named| *named != device)) {
+                world.leader.schedule_inventory(&device);
             }
             is_unneeded
         };
@@ -460,12 +474,12 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
                 .collect(),
         })
     });
-    answer.await
+    response.await
 }
 
 /// Records one page of a device's space usage report. The caller must have checked that the device belongs to the
 /// sender.
-fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageRequest) -> Result<(), Refusal> {
+fn record_usage(world: &mut Context<'_>, device: DeviceId, request: &ReportUsageRequest) -> Result<(), Refusal> {
     let views: usize = request.replicas.iter().map(|replica| replica.views.len()).sum();
     if views.max(request.replicas.len()) > USAGE_PAGE_MAX {
         return Err(invalid(format!(
@@ -473,7 +487,7 @@ fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageReq
         )));
     }
     if request.first {
-        world.soft.heal.usage.heard_begin(device);
+        world.leader.heal.usage.begin_report(device);
     }
     for replica in &request.replicas {
         let id = GroupId {
@@ -486,13 +500,13 @@ fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageReq
             (Layer(view.layer), ViewBytes { new, exclusive })
         });
         world
-            .soft
+            .leader
             .heal
             .usage
-            .heard(world.state, &device, id, views.collect(), world.now);
+            .record(world.state, &device, id, views.collect(), world.now);
     }
     if request.last {
-        world.soft.heal.usage.heard_end(device);
+        world.leader.heal.usage.end_report(device);
     }
     Ok(())
 }

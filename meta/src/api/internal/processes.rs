@@ -10,10 +10,10 @@ use cairn_api::{Code, FreeText, Program};
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::invalid;
 use crate::limits::{COLLECTIONS_MAX, EXPORT_IDS_MAX, TEXT_BYTES_MAX};
-use crate::server::driver::World;
+use crate::server::driver::Context;
 use crate::state::Refusal;
 use crate::state::exports::{Export, RegisterExport};
 
@@ -48,18 +48,18 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
 
 /// Records that `export` is alive and returns its name. Returns `None` if this run of the export process must be
 /// registered first.
-fn hear(world: &mut World<'_>, export: &Export, is_first: bool) -> Option<String> {
+fn record_alive(world: &mut Context<'_>, export: &Export, is_first: bool) -> Option<String> {
     let name = world.state.name_of_export(export)?.clone();
     let known = world.state.exports.get(&name)?;
     if (&known.ids, &known.version, known.level) == (&export.ids, &export.version, export.level) {
-        world.soft.exports.insert(name.clone(), world.now);
+        world.leader.exports.insert(name.clone(), world.now);
         return Some(name);
     }
     // Two processes with one identity must not overwrite each other's record every second. The newer process keeps it.
     (!is_first && world.export_state(&name) != State::Down).then_some(name)
 }
 
-fn registration(world: &mut World<'_>, export: Export) -> Result<RegisterExport, Refusal> {
+fn registration(world: &mut Context<'_>, export: Export) -> Result<RegisterExport, Refusal> {
     let state = world.state;
     let mut evict = None;
     if let (None, Err(full)) = (
@@ -71,7 +71,7 @@ fn registration(world: &mut World<'_>, export: Export) -> Result<RegisterExport,
         let name = own
             .find(|name| world.export_state(name) == State::Down && is_idle(name))
             .ok_or(full)?;
-        world.soft.exports.remove(name);
+        world.leader.exports.remove(name);
         evict = Some(name.clone());
     }
     Ok(RegisterExport { export, evict })
@@ -79,20 +79,24 @@ fn registration(world: &mut World<'_>, export: Export) -> Result<RegisterExport,
 
 async fn report_export(call: Call, request: ReportExportRequest) -> Result<ReportExportResponse, Status> {
     let export = export_of(&call, &request).ok_or_else(|| {
-        refuse(invalid(format!(
+        refusal_status(invalid(format!(
             "an export reports texts of 1 to {TEXT_BYTES_MAX} bytes, and at most {EXPORT_IDS_MAX} ids"
         )))
     })?;
     let reported = export.clone();
-    let heard = call.look(move |world, _| world.check_leads().map(|()| hear(world, &reported, request.first)));
-    if let Some(name) = heard.await? {
+    let recorded = call.read_local(move |world, _| {
+        world
+            .check_leader()
+            .map(|()| record_alive(world, &reported, request.first))
+    });
+    if let Some(name) = recorded.await? {
         return Ok(ReportExportResponse { name });
     }
     let reported = export.clone();
     let registered = call.propose(
         move |world, _| Ok(registration(world, reported)?.into()),
         move |_, world| ReportExportResponse {
-            name: hear(world, &export, false).unwrap_or_default(),
+            name: record_alive(world, &export, false).unwrap_or_default(),
         },
     );
     registered.await
@@ -101,19 +105,19 @@ async fn report_export(call: Call, request: ReportExportRequest) -> Result<Repor
 /// Pending requests for the diagnostics of other processes. The leader forwards the diagnostics to the requester and
 /// does not store them.
 #[derive(Debug, Default)]
-pub(crate) struct Collections(Vec<Collection>);
+pub(crate) struct DiagnosticsRequests(Vec<DiagnosticsRequest>);
 
 #[derive(Debug)]
-struct Collection {
+struct DiagnosticsRequest {
     process: String,
     /// The only principal that may supply the diagnostics.
     principal: String,
     caller: oneshot::Sender<Diagnostics>,
 }
 
-impl Collections {
+impl DiagnosticsRequests {
     /// Returns the processes of `principal` whose diagnostics a caller is waiting for.
-    pub(crate) fn wanted_of(&self, principal: &str) -> Vec<String> {
+    pub(crate) fn pending_for(&self, principal: &str) -> Vec<String> {
         let open = self
             .0
             .iter()
@@ -122,12 +126,12 @@ impl Collections {
     }
 }
 
-fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagnostics>, Refusal> {
-    world.check_leads()?;
+fn request_diagnostics(world: &mut Context<'_>, process: String) -> Result<oneshot::Receiver<Diagnostics>, Refusal> {
+    world.check_leader()?;
     let state = world.state;
     let principal = match process.split_once('/') {
         Some(("export", name)) => Some(&state.export(name)?.principal),
-        Some(("mover", host)) => world.soft.offsite.movers.principal_on(host),
+        Some(("mover", host)) => world.leader.backups.movers.principal_on(host),
         Some(("node", name)) => state
             .lookup()
             .nodes_by_name
@@ -139,7 +143,7 @@ fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagn
     let principal = principal
         .ok_or_else(|| invalid("this server knows no such process"))?
         .clone();
-    let open = &mut world.soft.collections.0;
+    let open = &mut world.leader.diagnostics.0;
     open.retain(|it| !it.caller.is_closed());
     if open.len() >= COLLECTIONS_MAX {
         return Err(Refusal::new(
@@ -147,29 +151,31 @@ fn ask(world: &mut World<'_>, process: String) -> Result<oneshot::Receiver<Diagn
             "other support bundles are being collected: try again",
         ));
     }
-    let (caller, answer) = oneshot::channel();
-    open.push(Collection {
+    let (caller, receiver) = oneshot::channel();
+    open.push(DiagnosticsRequest {
         process,
         principal,
         caller,
     });
-    Ok(answer)
+    Ok(receiver)
 }
 
 async fn collect_diagnostics(call: Call, request: CollectDiagnosticsRequest) -> Result<Diagnostics, Status> {
     let process = request.process;
-    let answer = if process == format!("meta/{}", call.calls.id) {
+    let receiver = if process == format!("meta/{}", call.calls.id) {
         // The empty read authorizes the caller against the state.
-        call.look(|_, _| Ok(())).await?;
+        call.read_local(|_, _| Ok(())).await?;
         let data = tokio::task::spawn_blocking(Program::current().diagnostics).await;
         data.ok().map(|data| Diagnostics { process, data })
     } else {
-        let answer = call.look(move |world, _| ask(world, process)).await?;
-        let waited = tokio::time::timeout(Duration::from_millis(DIAGNOSTICS_WAIT_MS), answer).await;
+        let receiver = call
+            .read_local(move |world, _| request_diagnostics(world, process))
+            .await?;
+        let waited = tokio::time::timeout(Duration::from_millis(DIAGNOSTICS_WAIT_MS), receiver).await;
         waited.ok().and_then(Result::ok)
     };
-    answer.ok_or_else(|| {
-        refuse(Refusal::new(
+    receiver.ok_or_else(|| {
+        refusal_status(Refusal::new(
             Code::Unreachable,
             "the process has not answered: check its host",
         ))
@@ -177,10 +183,10 @@ async fn collect_diagnostics(call: Call, request: CollectDiagnosticsRequest) -> 
 }
 
 async fn report_diagnostics(call: Call, report: Diagnostics) -> Result<ReportDiagnosticsResponse, Status> {
-    let passed_on = call.look(move |world, access| {
-        world.check_leads()?;
-        let is_answered = |it: &mut Collection| it.process == report.process && it.principal == access.name;
-        for collection in world.soft.collections.0.extract_if(.., is_answered) {
+    let passed_on = call.read_local(move |world, access| {
+        world.check_leader()?;
+        let is_match = |it: &mut DiagnosticsRequest| it.process == report.process && it.principal == access.name;
+        for collection in world.leader.diagnostics.0.extract_if(.., is_match) {
             // The requester may have timed out.
             let _ = collection.caller.send(report.clone());
         }

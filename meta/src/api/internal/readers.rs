@@ -8,16 +8,16 @@ use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{client_id, generation, invalid, routes_of, to_group, to_volume};
 use crate::api::internal::clients::grant;
 use crate::api::snapshots::{check_count, layer_of, to_snapshot};
 use crate::api::volumes::change_volume;
 use crate::limits::{OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
-use crate::server::driver::World;
-use crate::server::key_use::Read;
+use crate::server::driver::Context;
+use crate::server::key_use::ReadTarget;
 use crate::state::access::Rpc;
-use crate::state::command::{self, Selector};
+use crate::state::command::{self, VolumeRef};
 use crate::state::model;
 
 pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> Result<OpenSnapshotResponse, Status> {
@@ -34,7 +34,7 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
         let snapshot = chain.first().and_then(|(id, layer)| to_snapshot(world, *id, *layer));
         let layer = chain.first().map(|(_, layer)| *layer);
         // A holder that opens its volume's origins needs no audit event: the event of its attachment covers that.
-        let trail = (layer.is_some() || !world.holds(access, id)).then_some(Read::Snapshot(id, layer));
+        let trail = (layer.is_some() || !world.holds(access, id)).then_some(ReadTarget::Snapshot(id, layer));
         // Permission to read a clone includes its origins.
         chain.extend(
             world
@@ -43,64 +43,64 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
                 .iter()
                 .map(|origin| (origin.volume, origin.layer)),
         );
-        let while_public = !world.reaches(access, Rpc::OpenSnapshot, id);
+        let while_public = !world.may_access(access, Rpc::OpenSnapshot, id);
         let (sources, grants): (_, Vec<_>) = chain
             .into_iter()
             .map(|(id, layer)| source(world, id, layer, key))
             .map(|(source, grant)| (source, Grant { while_public, ..grant }))
             .unzip();
-        let answer = OpenSnapshotResponse {
+        let response = OpenSnapshotResponse {
             snapshot,
             sources,
             origin_gone: world.state.is_origin_gone(id),
             table: volume.history.table.to_bytes(),
             incarnation: Vec::new(),
-            volume: Some(for_readers(id, volume)),
+            volume: Some(to_reader_volume(id, volume)),
         };
-        Ok((answer, grants, trail))
+        Ok((response, grants, trail))
     });
-    let (mut answer, grants, trail) = read.await?;
+    let (mut response, grants, trail) = read.await?;
     if let Some(read) = trail.filter(|_| !grants.is_empty()) {
-        note_read(&call, read).await?;
+        audit_read(&call, read).await?;
     }
-    for (source, grant) in answer.sources.iter_mut().zip(grants) {
+    for (source, grant) in response.sources.iter_mut().zip(grants) {
         source.capability = call.calls.capability(Some(grant));
     }
-    answer.incarnation = call.calls.succession().card_bytes();
-    Ok(answer)
+    response.incarnation = call.calls.succession().card_bytes();
+    Ok(response)
 }
 
 /// Commits an audit event for `read`, unless the same read by the caller's key was logged in the last hour. Call this
 /// before returning capabilities to the caller.
-pub(super) async fn note_read(call: &Call, read: Read) -> Result<(), Status> {
+pub(super) async fn audit_read(call: &Call, read: ReadTarget) -> Result<(), Status> {
     let key = call.caller.key;
     if !call
-        .look(move |world, _| Ok(world.soft.keys.is_read_news(key, read, world.now)))
+        .read_local(move |world, _| Ok(world.leader.keys.needs_read_audit(key, read, world.now)))
         .await?
     {
         return Ok(());
     }
     let note: command::Command = match read {
-        Read::Probe(id) => command::NoteProbe {
-            volume: Selector::Id(id),
+        ReadTarget::Probe(id) => command::NoteProbe {
+            volume: VolumeRef::Id(id),
         }
         .into(),
-        Read::Snapshot(volume, layer) => command::NoteRead { volume, layer }.into(),
+        ReadTarget::Snapshot(volume, layer) => command::NoteRead { volume, layer }.into(),
     };
     call.propose(
         |_, _| Ok(note),
-        move |_, world| world.soft.keys.noted_read(key, read, world.now),
+        move |_, world| world.leader.keys.record_read_audit(key, read, world.now),
     )
     .await
 }
 
-fn source(world: &mut World<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -> (SnapshotSource, Grant) {
+fn source(world: &mut Context<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -> (SnapshotSource, Grant) {
     let state = world.state;
     let volume = &state.volumes()[&id];
     let snapshot = &volume.history.snapshots[&layer];
-    world.soft.heal.heard_reader(state, id, world.now);
+    world.leader.heal.record_reader(state, id, world.now);
     let source = SnapshotSource {
-        volume: Some(for_readers(id, volume)),
+        volume: Some(to_reader_volume(id, volume)),
         layer: layer.0,
         cut: snapshot.cut.to_bits(),
         size_bytes: snapshot.size_bytes,
@@ -121,7 +121,7 @@ fn source(world: &mut World<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -
 }
 
 /// Converts a volume for a snapshot reader. Omits private details, because the reader may belong to another tenant.
-fn for_readers(id: VolumeId, volume: &model::Volume) -> admin::Volume {
+fn to_reader_volume(id: VolumeId, volume: &model::Volume) -> admin::Volume {
     admin::Volume {
         attachment: None,
         guest: None,
@@ -133,8 +133,8 @@ fn for_readers(id: VolumeId, volume: &model::Volume) -> admin::Volume {
 }
 
 pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) -> Result<ReportReadingResponse, Status> {
-    let heard = call.look(move |world, access| {
-        world.check_leads()?;
+    let recorded = call.read_local(move |world, access| {
+        world.check_leader()?;
         check_count(request.open.len(), OPEN_SNAPSHOTS_MAX)?;
         if request.address.len() > TEXT_BYTES_MAX {
             return Err(invalid(format!(
@@ -148,7 +148,7 @@ pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) ->
                 .volumes()
                 .get(id)
                 .filter(|volume| volume.history.snapshots.contains_key(layer));
-            volume.is_some_and(|volume| access.reaches(Rpc::OpenSnapshot, &volume.tenant, false))
+            volume.is_some_and(|volume| access.permits(Rpc::OpenSnapshot, &volume.tenant, false))
         };
         let open = request
             .open
@@ -158,18 +158,18 @@ pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) ->
             .collect();
         let who = (access.name.clone(), client_id(&request.client_id)?);
         world
-            .soft
+            .leader
             .readers
-            .heard(who, FreeText(&request.address).to_line(), open, world.now);
+            .record(who, FreeText(&request.address).to_line(), open, world.now);
         Ok(ReportReadingResponse {})
     });
-    heard.await
+    recorded.await
 }
 
 pub(crate) async fn end_origin(mut call: Call, request: EndOriginRequest) -> Result<admin::Volume, Status> {
     let command = command::EndOrigin {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
         epochs: request.epochs.into_iter().map(Epoch).collect(),
     };
     change_volume(&call, command).await

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cairn_api::internal::{HeartbeatRequest, HeartbeatResponse, RelayRequest, RelayResponse, RelayedHeartbeat};
 use cairn_api::{Code, MetaClient};
-use cairn_proto::checksum::mark;
+use cairn_proto::checksum::element_hash;
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::NodeId;
 use cairn_proto::keys::Fingerprint;
@@ -19,17 +19,17 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::nodes::take_heartbeat;
-use crate::api::call::{Call, refuse};
+use super::nodes::process_heartbeat;
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::{self, invalid};
 use crate::limits::{
-    RELAY_ANSWER_MS, RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_NODES_MIN, RELAY_SHARE_MAX, RELAY_TURN_MAX,
+    RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_NODES_MIN, RELAY_SHARE_MAX, RELAY_TIMEOUT_MS, RELAY_TURN_MAX,
 };
-use crate::server::driver::{Handle, World};
+use crate::server::driver::{Context, Handle};
 use crate::server::lock;
 use crate::state::Refusal;
 use crate::state::access::{Caller, Rpc};
-use crate::state::codec::Code as _;
+use crate::state::codec::Codec as _;
 
 /// The follower's side of the heartbeat relay: collects heartbeats into a batch and forwards it to the leader.
 pub(crate) struct Relay {
@@ -73,16 +73,16 @@ impl Relay {
     }
 
     /// Waits for the batch started at `begun` to fill, sends it to the leader and distributes the responses. Drops a
-    /// batch older than `RELAY_ANSWER_MS`, because its nodes have timed out by then.
+    /// batch older than `RELAY_TIMEOUT_MS`, because its nodes have timed out by then.
     async fn send(self: Arc<Self>, mut handle: Handle, begun: Instant) -> Option<()> {
         // The batch must not wait behind the other calls of its first node.
         handle.caller = None;
         tokio::time::sleep(Duration::from_millis(RELAY_INTERVAL_MS)).await;
         let batch = std::mem::take(&mut *lock(&self.batch));
         self.leader
-            .set_endpoints(handle.look(|world| Ok(convert::addresses(world))).await.ok()?);
-        let left = Duration::from_millis(RELAY_ANSWER_MS).checked_sub(begun.elapsed())?;
-        let mut answers = self
+            .set_endpoints(handle.read_local(|world| Ok(convert::addresses(world))).await.ok()?);
+        let left = Duration::from_millis(RELAY_TIMEOUT_MS).checked_sub(begun.elapsed())?;
+        let mut responses = self
             .leader
             .clone()
             .with_deadline(left)
@@ -91,9 +91,9 @@ impl Relay {
             .ok()?
             .answers;
         for (place, node) in (0..).zip(batch.waiting) {
-            if let Some(answer) = answers.remove(&place) {
+            if let Some(response) = responses.remove(&place) {
                 // The node may have timed out.
-                let _ = node.send(answer);
+                let _ = node.send(response);
             }
         }
         Some(())
@@ -101,9 +101,9 @@ impl Relay {
 }
 
 /// Adds a heartbeat to the next batch, and waits for the leader's response.
-pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+pub(super) async fn forward(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
     let failed = || {
-        refuse(Refusal::new(
+        refusal_status(Refusal::new(
             Code::Busy,
             "the heartbeat was not relayed: send it to the leader",
         ))
@@ -114,7 +114,7 @@ pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<Hea
     };
     call.caller.encode(&mut relayed.caller);
     let relay = &call.calls.relay;
-    let (sender, answer) = oneshot::channel();
+    let (sender, response) = oneshot::channel();
     {
         let mut batch = lock(&relay.batch);
         if !batch.admit(call.caller.key, relayed.encoded_len()) {
@@ -126,13 +126,13 @@ pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<Hea
         batch.request.heartbeats.push(relayed);
         batch.waiting.push(sender);
     }
-    answer.await.map_err(|_| failed())
+    response.await.map_err(|_| failed())
 }
 
 /// Processes a batch of relayed heartbeats on the leader, at most `RELAY_TURN_MAX` in each call to the driver thread.
-pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
+pub(super) async fn process_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
     if request.heartbeats.len() > RELAY_BATCH_MAX.0 {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a batch has at most {} heartbeats",
             RELAY_BATCH_MAX.0
         ))));
@@ -142,8 +142,8 @@ pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<Rela
     loop {
         let part: Vec<(u32, RelayedHeartbeat)> = rest.by_ref().take(RELAY_TURN_MAX).collect();
         let card = call.calls.succession().card_bytes();
-        let answers = call.look(move |world, _| {
-            world.check_leads()?;
+        let responses = call.read_local(move |world, _| {
+            world.check_leader()?;
             Ok(Vec::from_iter(part.into_iter().filter_map(|(place, relayed)| {
                 let access = world
                     .admit(&Caller::decode(&mut Reader::new(&relayed.caller)).ok()?)
@@ -151,11 +151,11 @@ pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<Rela
                 access.check(Rpc::Heartbeat).ok()?;
                 Some((
                     place,
-                    take_heartbeat(world, &access, &relayed.request?, card.clone()).ok()?,
+                    process_heartbeat(world, &access, &relayed.request?, card.clone()).ok()?,
                 ))
             })))
         });
-        response.answers.extend(answers.await?);
+        response.answers.extend(responses.await?);
         if rest.peek().is_none() {
             metrics::counter!("cairn_meta_heartbeats_relayed_total").increment(response.answers.len() as u64);
             return Ok(response);
@@ -165,11 +165,11 @@ pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<Rela
 
 /// Returns the address of the follower that should relay the heartbeats of `node`. `None` means no relay: the chosen
 /// member is down or is the leader, or the cluster is too small to justify the delay.
-pub(super) fn relay_of(world: &World<'_>, node: NodeId) -> Option<String> {
+pub(super) fn relay_of(world: &Context<'_>, node: NodeId) -> Option<String> {
     let members = world.state.members();
-    let place = mark([node.0]).checked_rem(members.len() as u64)?;
+    let place = element_hash([node.0]).checked_rem(members.len() as u64)?;
     let (id, member) = members.iter().nth(place as usize)?;
-    let is_able = *id != world.status.id && world.soft.is_member_alive(*id, world.now);
+    let is_able = *id != world.status.id && world.leader.is_member_alive(*id, world.now);
     (is_able && world.state.nodes().len() >= RELAY_NODES_MIN).then(|| member.address.clone())
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use cairn_api::internal::{GetRevokedRequest, GetRevokedResponse, RevokedList};
-use cairn_proto::checksum::mark;
+use cairn_proto::checksum::element_hash;
 use cairn_proto::revoked::{self, PAGE_KEYS_MAX, PAGES_PER_CALL_MAX};
 use tonic::Status;
 
-use crate::api::call::{Call, refuse};
+use crate::api::call::{Call, refusal_status};
 use crate::api::convert::invalid;
 use crate::state::State;
 use crate::state::command::RestoreRevoked;
@@ -15,7 +15,7 @@ use crate::state::command::RestoreRevoked;
 pub(super) fn revoked_list(state: &State) -> RevokedList {
     let step = state.root_step().unwrap_or_default();
     RevokedList {
-        edition: mark([state.incarnation().0, state.root.former.len() as u64, step.0]),
+        edition: element_hash([state.incarnation().0, state.root.former.len() as u64, step.0]),
         keys: state.revoked.len() as u32,
         revision: state.root.revoked_dropped + state.revoked.len() as u32,
     }
@@ -48,7 +48,7 @@ pub(super) async fn get_revoked(call: Call, request: GetRevokedRequest) -> Resul
 /// Revokes the keys listed in `pages`. Ignores pages that the root key has not signed.
 pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<(), Status> {
     if pages.len() > PAGES_PER_CALL_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "a report has at most {PAGES_PER_CALL_MAX} pages of revoked keys"
         ))));
     }

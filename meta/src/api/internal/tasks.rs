@@ -7,17 +7,17 @@ use std::time::Duration;
 use cairn_api::internal;
 use cairn_api::internal::{AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, Notice, WatchRequest};
 use cairn_proto::ids::{ClientId, Layer, TableRevision};
-use cairn_proto::tasks::{Task, TaskAnswer};
+use cairn_proto::tasks::{Task, TaskResponse};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::api::call::{Call, Calls, refuse};
+use crate::api::call::{Call, ServiceContext, refusal_status};
 use crate::api::convert;
 use crate::api::convert::{generation, invalid};
-use crate::limits::{NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS, WISH_WAIT_MS};
-use crate::snapshot_jobs::{Progress, Wish};
+use crate::limits::{JOB_REQUEST_WAIT_MS, NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS};
+use crate::snapshot_jobs::{JobRequest, Progress};
 use crate::state::Outcome;
 use crate::state::command::{CloseSpans, Command, EndAttempt};
 use crate::state::history::RequestId;
@@ -44,7 +44,7 @@ impl Listeners {
         open.map(|((principal, client), _)| (*client, principal.clone()))
     }
 
-    pub(crate) fn tell(&self, principal: String, client: ClientId, task: Task) {
+    pub(crate) fn send_task(&self, principal: String, client: ClientId, task: Task) {
         if let Some(stream) = self.streams.get(&(principal, client)) {
             // If the channel is full, the snapshot scheduler sends the task again later.
             let _ = stream.try_send(task);
@@ -52,63 +52,67 @@ impl Listeners {
     }
 }
 
-/// Submits `wish`, a snapshot or rollback request, to the snapshot scheduler and waits up to `WISH_WAIT_MS`. Returns
+/// Submits `request`, a snapshot or rollback request, to the snapshot scheduler and waits up to `JOB_REQUEST_WAIT_MS`. Returns
 /// `None` once the request is complete, or else a description of what the leader is still waiting for.
-pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, Status> {
+pub(crate) async fn submit_and_wait(call: &Call, request: JobRequest) -> Result<Option<String>, Status> {
     call.check_audit_share()?;
-    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
+    let end = Instant::now() + Duration::from_millis(JOB_REQUEST_WAIT_MS);
     loop {
-        let id = wish.id();
-        let wish = wish.clone();
+        let id = request.id();
+        let request = request.clone();
         let by = call.caller.clone();
-        let asked = call.look(move |world, _| {
-            world.check_leads()?;
-            match world.soft.snapshot_jobs.ask(world.state, world.now, Some(by), wish) {
+        let submitted = call.read_local(move |world, _| {
+            world.check_leader()?;
+            match world
+                .leader
+                .snapshot_jobs
+                .submit(world.state, world.now, Some(by), request)
+            {
                 Progress::Done => Ok(None),
                 Progress::Refused(refusal) => Err(refusal),
-                Progress::Waiting(words) => Ok(Some((
-                    words,
-                    world.soft.listeners.callers.entry(id).or_default().subscribe(),
+                Progress::Waiting(message) => Ok(Some((
+                    message,
+                    world.leader.listeners.callers.entry(id).or_default().subscribe(),
                 ))),
             }
         });
-        match asked.await? {
+        match submitted.await? {
             Some((_, mut ended)) if Instant::now() < end => {
                 // Whether woken or timed out, the next iteration gets the status from the snapshot scheduler.
                 let _ = timeout_at(end, ended.changed()).await;
             }
-            progress => return Ok(progress.map(|(words, _)| words)),
+            progress => return Ok(progress.map(|(message, _)| message)),
         }
     }
 }
 
-pub(crate) async fn answer_task(
+pub(crate) async fn handle_task_response(
     call: Call,
     request: AnswerTaskRequest,
 ) -> Result<internal::AnswerTaskResponse, Status> {
     if request.answers.len() > TASKS_QUEUED_MAX {
-        return Err(refuse(invalid(format!(
+        return Err(refusal_status(invalid(format!(
             "at most {TASKS_QUEUED_MAX} tasks can be answered at a time"
         ))));
     }
-    let answers: Result<Vec<_>, _> = request.answers.iter().map(TaskAnswer::try_from).collect();
-    let answers = answers.map_err(|error| refuse(invalid(format!("an answer can't be read: {error}"))))?;
-    let heard = call.look(move |world, access| {
-        world.check_leads()?;
-        for answer in answers {
-            if world.holds(access, answer.volume) {
-                world.soft.snapshot_jobs.heard(answer);
+    let responses: Result<Vec<_>, _> = request.answers.iter().map(TaskResponse::try_from).collect();
+    let responses = responses.map_err(|error| refusal_status(invalid(format!("an answer can't be read: {error}"))))?;
+    let recorded = call.read_local(move |world, access| {
+        world.check_leader()?;
+        for response in responses {
+            if world.holds(access, response.volume) {
+                world.leader.snapshot_jobs.handle_response(response);
             }
         }
         Ok(internal::AnswerTaskResponse {})
     });
-    heard.await
+    recorded.await
 }
 
 pub(crate) async fn end_attempt(mut call: Call, request: EndAttemptRequest) -> Result<internal::VolumeViews, Status> {
     let command = EndAttempt {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
         number: Layer(request.number),
     };
     change_views(&call, command.into()).await
@@ -116,8 +120,8 @@ pub(crate) async fn end_attempt(mut call: Call, request: EndAttemptRequest) -> R
 
 pub(crate) async fn close_spans(mut call: Call, request: CloseSpansRequest) -> Result<internal::VolumeViews, Status> {
     let command = CloseSpans {
-        volume: call.about(request.volume)?,
-        generation: generation(request.generation).map_err(refuse)?,
+        volume: call.target_volume(request.volume)?,
+        generation: generation(request.generation).map_err(refusal_status)?,
         table_revision: TableRevision(request.table_revision),
     };
     change_views(&call, command.into()).await
@@ -136,20 +140,20 @@ async fn change_views(call: &Call, command: Command) -> Result<internal::VolumeV
 }
 
 /// The response stream of the `Watch` RPC.
-pub(crate) type Notices = ReceiverStream<Result<Notice, Status>>;
+pub(crate) type NoticeStream = ReceiverStream<Result<Notice, Status>>;
 
 /// Handles `Watch`: streams the revoked keys that the caller lacks, then each newly revoked key and each snapshot task
 /// immediately. A notice every second shows that this server is still the leader.
-pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, Status> {
+pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<NoticeStream, Status> {
     let calls = call.calls.clone();
     let mut revoked = calls.identity().watch_revoked();
     let is_same_list = request.incarnation == calls.succession().incarnation().0;
     let mut next = Ok(notice(&calls, &call, if is_same_list { request.revoked_count } else { 0 }).await?);
     let (stream, mut tasks) = mpsc::channel(TASKS_QUEUED_MAX);
     if !request.client_id.is_empty() {
-        let listed = call.look(move |world, access| {
+        let listed = call.read_local(move |world, access| {
             world
-                .soft
+                .leader
                 .listeners
                 .watch(access.name.clone(), convert::client_id(&request.client_id)?, stream);
             Ok(())
@@ -187,19 +191,19 @@ pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, 
     Ok(ReceiverStream::new(notices))
 }
 
-fn signed_task(calls: &Calls, task: &Task) -> internal::Task {
+fn signed_task(calls: &ServiceContext, task: &Task) -> internal::Task {
     internal::Task {
         views: Some(calls.sign_views(task.volume, task.generation, task.views.clone())),
         ..task.into()
     }
 }
 
-async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status> {
+async fn notice(calls: &ServiceContext, call: &Call, known: u32) -> Result<Notice, Status> {
     calls.succession().check()?;
     let incarnation = calls.succession().card_bytes();
     let identity = calls.identity().clone();
-    let look = call.look(move |world, access| {
-        world.check_leads()?;
+    let look = call.read_local(move |world, access| {
+        world.check_leader()?;
         let (before, rest) = world.state.revoked_after(known as usize);
         let count = rest.len().min(PAGE_MAX);
         Ok(Notice {
@@ -210,7 +214,7 @@ async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status
             root_step: identity.key().step.0,
             root_term: world.state.root_step().map_or(0, |_| world.status.term),
             tasks: Vec::new(),
-            diagnostics_wanted: world.soft.collections.wanted_of(&access.name),
+            diagnostics_wanted: world.leader.diagnostics.pending_for(&access.name),
             members: convert::addresses(world),
         })
     });

@@ -7,8 +7,8 @@
 //! 3. Each move that evens out a pool lowers the sum of squares of its fill levels, so no placement ever repeats.
 //! 4. No repair waits for a balancing move.
 
-mod level;
-mod misfits;
+mod leveling;
+mod misplaced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,26 +16,26 @@ use std::time::Duration;
 use cairn_proto::ids::{DeviceId, GroupId};
 use cairn_proto::time::Time;
 
-pub(crate) use self::level::{Phase, Verdict};
-pub(crate) use self::misfits::misfit;
-use super::decide::{Standings, replicas_within_reach};
-use super::moves::{usable, whole_groups};
-use super::view::View;
+pub(crate) use self::leveling::{BalanceResult, Phase};
+pub(crate) use self::misplaced::misplaced_device;
+use super::decide::{AvailabilityMap, reachable_replicas};
+use super::moves::{healthy_groups, usable};
+use super::observations::Observations;
 use crate::limits::{
     BALANCE_DEVICES_PER_SECOND, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
-use crate::state::model::{Purpose, State};
-use crate::state::placement::{Rule, Spares, Vacancy};
+use crate::state::model::{MovePurpose, State};
+use crate::state::placement::{PlacementRule, SpareSelector, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::Fullness;
 
 /// The leader's in-memory balancing state. A new leader starts with an empty one.
 #[derive(Debug, Default)]
-pub(crate) struct Balancing {
+pub(crate) struct Balancer {
     /// Result of the last balancing round for each pool, keyed by storage medium.
-    pub(crate) pools: BTreeMap<Option<Medium>, Verdict>,
-    pub(crate) misfits: misfits::Sweep,
+    pub(crate) pools: BTreeMap<Option<Medium>, BalanceResult>,
+    pub(crate) misplaced: misplaced::MisplacedScan,
     /// Time at which the devices' fill levels are next compared.
     due: Time,
     rounds: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Balancing {
 
 /// The replica moves and repairs in progress, which limit how many balancing moves may start.
 #[derive(Default)]
-pub(super) struct Traffic {
+pub(super) struct ActiveMoves {
     /// Number of balancing moves from or to each device.
     per_device: BTreeMap<DeviceId, usize>,
     /// Group and target device of each balancing move in progress.
@@ -53,18 +53,18 @@ pub(super) struct Traffic {
     pub(super) has_repairs: bool,
 }
 
-impl Traffic {
-    pub(super) fn new(state: &State, standings: &Standings) -> Traffic {
-        let mut traffic = Traffic {
+impl ActiveMoves {
+    pub(super) fn new(state: &State, standings: &AvailabilityMap) -> ActiveMoves {
+        let mut traffic = ActiveMoves {
             moves_max: (state.groups().len() / 100).clamp(BALANCE_MOVES.0, BALANCE_MOVES.1),
-            ..Traffic::default()
+            ..ActiveMoves::default()
         };
-        let can_be_filled = |id: &DeviceId| standings.is_well(id) && state.devices()[id].fullness() < Fullness::Full;
-        let some_others = state.groups_not_whole().iter().take(SPARE_SEARCHES_MAX);
-        let ids = BTreeSet::from_iter(state.groups_under_way().iter().chain(some_others));
+        let can_be_filled = |id: &DeviceId| standings.is_up(id) && state.devices()[id].fullness() < Fullness::Full;
+        let some_others = state.unhealthy_groups().iter().take(SPARE_SEARCHES_MAX);
+        let ids = BTreeSet::from_iter(state.groups_in_transition().iter().chain(some_others));
         for (id, volume, group) in state.resolve(ids) {
             match group.optional_move() {
-                _ if replicas_within_reach(volume, group, standings).is_none() => {}
+                _ if reachable_replicas(volume, group, standings).is_none() => {}
                 Some(moving) => traffic.add(id, moving.from, moving.to),
                 None => traffic.has_repairs |= group.joining.iter().chain(&group.rebuilding).any(can_be_filled),
             }
@@ -80,7 +80,7 @@ impl Traffic {
     }
 
     /// Whether the concurrency limits allow another balancing move from or to `device`.
-    pub(super) fn has_turn(&self, device: &DeviceId) -> bool {
+    pub(super) fn has_free_slot(&self, device: &DeviceId) -> bool {
         let own = self.per_device.get(device).copied().unwrap_or(0);
         self.moves.len() < self.moves_max && own < BALANCE_MOVES_PER_DEVICE
     }
@@ -89,13 +89,13 @@ impl Traffic {
 /// Working state for one round of balancing decisions.
 struct Round<'a> {
     state: &'a State,
-    view: &'a View,
-    standings: &'a Standings,
+    observations: &'a Observations,
+    availability: &'a AvailabilityMap,
     now: Time,
     /// Sequence number of the round, used to sample different devices and groups each time.
     number: usize,
-    spares: Spares<'a>,
-    traffic: Traffic,
+    spares: SpareSelector<'a>,
+    traffic: ActiveMoves,
     begun: Vec<MoveMember>,
     /// Groups that have already been assigned a new device in this round.
     changing: BTreeSet<GroupId>,
@@ -105,8 +105,8 @@ struct Round<'a> {
 /// which take priority.
 pub(super) fn balance(
     state: &State,
-    view: &mut View,
-    standings: &Standings,
+    view: &mut Observations,
+    standings: &AvailabilityMap,
     now: Time,
     healing: &[Command],
 ) -> Vec<Command> {
@@ -116,26 +116,28 @@ pub(super) fn balance(
     let mut memory = std::mem::take(&mut view.balancing);
     let mut round = Round {
         state,
-        view,
-        standings,
+        observations: view,
+        availability: standings,
         now,
         number: memory.rounds,
         spares: usable(state, view, now),
-        traffic: Traffic::new(state, standings),
+        traffic: ActiveMoves::new(state, standings),
         begun: Vec::new(),
         changing: BTreeSet::new(),
     };
-    healing.iter().for_each(|command| round.give_way_to(command));
+    healing.iter().for_each(|command| round.yield_to(command));
     if now >= memory.due {
-        let mut pools = level::pools(&round, &memory.pools);
-        pools.values_mut().for_each(|pool| pool.relieve(&mut round));
-        memory.misfits.go_on(&mut round);
+        let mut pools = leveling::pools(&round, &memory.pools);
+        pools
+            .values_mut()
+            .for_each(|pool| pool.relieve_full_devices(&mut round));
+        memory.misplaced.advance(&mut round);
         let verdicts = pools.into_iter().map(|(medium, pool)| (medium, pool.level(&mut round)));
         memory.pools = verdicts.collect();
         memory.rounds += 1;
         memory.due = now + Duration::from_secs(state.devices().len() as u64) / BALANCE_DEVICES_PER_SECOND;
     } else {
-        memory.misfits.go_on(&mut round);
+        memory.misplaced.advance(&mut round);
     }
     let begun = std::mem::take(&mut round.begun);
     drop(round);
@@ -145,13 +147,14 @@ pub(super) fn balance(
     } in &begun
     {
         let id = GroupId { volume, index };
-        view.usage.note_leaving(from, id, view.usage.of_group(id).unwrap_or(0));
+        view.usage
+            .record_leaving(from, id, view.usage.of_group(id).unwrap_or(0));
     }
     begun.into_iter().map(Command::from).collect()
 }
 
 impl<'a> Round<'a> {
-    fn give_way_to(&mut self, command: &Command) {
+    fn yield_to(&mut self, command: &Command) {
         if let Command::MoveMember(MoveMember { volume, index, to, .. })
         | Command::ReplaceMember(ReplaceMember {
             volume,
@@ -170,7 +173,7 @@ impl<'a> Round<'a> {
     /// Whether `device` has been up for `BALANCE_STEADY_MS` and is not in maintenance. The delay lets nodes that are
     /// added together be filled together.
     fn is_steady(&self, device: &DeviceId) -> bool {
-        let served = self.view.served_for(device, self.now);
+        let served = self.observations.served_for(device, self.now);
         served.is_some_and(|served| served >= Duration::from_millis(BALANCE_STEADY_MS))
             && !self.state.is_in_maintenance(device)
     }
@@ -178,11 +181,12 @@ impl<'a> Round<'a> {
     /// Whether group `id` is healthy enough to move its replica off device `from`. Only that replica may lack blocks,
     /// because its device may be full.
     fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
-        let is_sound =
-            |member: &DeviceId| self.is_steady(member) && (member == from || !self.view.lacks(self.state, id, member));
+        let is_sound = |member: &DeviceId| {
+            self.is_steady(member) && (member == from || !self.observations.lacks(self.state, id, member))
+        };
         !self.changing.contains(&id)
-            && !self.view.is_damaged(id.volume)
-            && whole_groups(self.state, self.standings, [&id]).any(|(_, volume, group)| {
+            && !self.observations.is_damaged(id.volume)
+            && healthy_groups(self.state, self.availability, [&id]).any(|(_, volume, group)| {
                 group.in_sync.len() == usize::from(volume.replicas) && group.in_sync.iter().all(is_sound)
             })
     }
@@ -191,10 +195,12 @@ impl<'a> Round<'a> {
     /// Repairs cap that size by the devices' used bytes, but those lag after a move, so the replica would seem small
     /// enough to move back.
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
-        self.spares.vacancy(id, from).of_size(self.view.usage.of_group(id))
+        self.spares
+            .vacancy(id, from)
+            .of_size(self.observations.usage.of_group(id))
     }
 
-    fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: Purpose, cause: String) {
+    fn begin(&mut self, id: GroupId, (from, to): (DeviceId, DeviceId), purpose: MovePurpose, cause: String) {
         self.traffic.add(id, from, to);
         self.changing.insert(id);
         self.begun.push(MoveMember {
@@ -213,11 +219,11 @@ impl<'a> Round<'a> {
 ///
 /// The move is cancelled when the group lacks a replica. *Why:* 1. The replica on a is moving to d, and c is
 /// ejected. 2. c returns immediately. 3. Counting d, the holder has `R` members, so c must wait until d is complete.
-pub(super) fn is_wanted(state: &State, standings: &Standings, id: GroupId) -> bool {
+pub(super) fn should_continue(state: &State, standings: &AvailabilityMap, id: GroupId) -> bool {
     let volume = &state.volumes()[&id.volume];
     let group = &state.groups()[&id];
     let Some(moving) = &group.moving else { return false };
-    let rule = Rule::of(state, id.volume);
+    let rule = PlacementRule::of(state, id.volume);
     let others_stay = group
         .in_sync
         .iter()

@@ -4,7 +4,7 @@ use cairn_api::Code;
 
 use super::*;
 use crate::heal::balance::Phase;
-use crate::heal::explain::{Why, explain};
+use crate::heal::explain::{Diagnosis, explain};
 use crate::retention::ViewBytes;
 use crate::state::placement::Obstacle;
 use crate::state::profiles::{Medium, Profile};
@@ -56,7 +56,7 @@ impl Story {
             self.fixture
                 .apply(Story::uses(number, count as u64 * 32 * GIB))
                 .unwrap();
-            self.view.usage.heard_begin(device(number));
+            self.view.usage.begin_report(device(number));
             let is_held = |id: &&GroupId| self.fixture.0.groups()[*id].in_sync.contains(&device(number));
             for id in self.fixture.0.groups_on(&device(number)).iter().filter(is_held) {
                 let views = vec![(
@@ -68,9 +68,9 @@ impl Story {
                 )];
                 self.view
                     .usage
-                    .heard(&self.fixture.0, &device(number), *id, views, self.now);
+                    .record(&self.fixture.0, &device(number), *id, views, self.now);
             }
-            self.view.usage.heard_end(device(number));
+            self.view.usage.end_report(device(number));
         }
     }
 
@@ -143,11 +143,11 @@ impl Story {
         self.view.balancing.pools[&None].phase
     }
 
-    fn first_why(&self) -> Why {
+    fn first_why(&self) -> Diagnosis {
         explain(&self.fixture.0, &self.view, self.now, None, |_| true)
             .0
             .remove(0)
-            .why
+            .diagnosis
     }
 }
 

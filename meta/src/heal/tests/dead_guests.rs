@@ -1,6 +1,6 @@
 //! When a guest counts as dead (D7).
 
-use cairn_proto::guests::{Claim, Guest, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Guest};
 
 use super::*;
 
@@ -18,7 +18,7 @@ impl Story {
             run: ClientId([1; 16]),
             number: ClaimNumber(1),
             guest,
-            want: Want::Plug,
+            kind: ClaimKind::Plug,
             turn: GuestTurn(0),
             holds: false,
             known_since: ClaimNumber(1),

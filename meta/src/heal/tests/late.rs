@@ -27,7 +27,7 @@ fn with_one_back() -> Story {
 fn damage(story: &mut Story, is_there: bool) {
     let damaged = is_there.then_some(VolumeId(1));
     let state = &story.fixture.0;
-    story.view.heard_damaged(NodeId(1), damaged, state);
+    story.view.record_damaged(NodeId(1), damaged, state);
 }
 
 /// The holder says that so many members have the configuration of this epoch.
@@ -62,7 +62,7 @@ fn tell(story: &mut Story, epoch: Epoch, count: usize) {
     };
     story
         .view
-        .heard_attachment(FIRST.volume, report, &story.fixture.0, story.now);
+        .record_attachment(FIRST.volume, report, &story.fixture.0, story.now);
 }
 
 fn drops(story: &mut Story, number: u8) -> bool {
@@ -120,7 +120,14 @@ fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_l
     let device = device(3);
     let drain = true;
     let silent = vec![];
-    story.fixture.apply(DrainDevice { device, drain, silent }).unwrap();
+    story
+        .fixture
+        .apply(DrainDevice {
+            device,
+            drain,
+            unresponsive: silent,
+        })
+        .unwrap();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));
     assert!(story.view.kept_for_lost_blocks(&story.fixture.0).eq([&device]));
@@ -134,7 +141,7 @@ fn a_copy_is_not_kept_for_its_own_damage() {
     let mut story = with_one_back();
     let state = &story.fixture.0;
     let node = state.devices()[&device(3)].node;
-    story.view.heard_damaged(node, [VolumeId(1)], state);
+    story.view.record_damaged(node, [VolumeId(1)], state);
     assert!(drops(&mut story, 3));
     damage(&mut story, true);
     assert!(!drops(&mut story, 3), "a member has damage too");

@@ -1,7 +1,7 @@
 //! Replicas that are to be elsewhere: nodes that are emptied, and devices that have moved.
 
 use super::*;
-use crate::heal::condition::{Conditions, RepairState};
+use crate::heal::condition::{HealthEvaluator, RepairState};
 use crate::state::Refusal;
 
 fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
@@ -110,7 +110,7 @@ fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
     story.configure(&[1, 2, 3], &[4]);
     story.configure(&[1, 2, 3, 4], &[]);
     let moving = Move {
-        purpose: Purpose::Safety,
+        purpose: MovePurpose::Safety,
         from: device(2),
         to: device(4),
     };
@@ -164,7 +164,7 @@ fn a_move_whose_target_is_lost_begins_anew_towards_the_host_that_the_copy_leaves
     let drain = DrainDevice {
         device: device(2),
         drain: true,
-        silent: vec![],
+        unresponsive: vec![],
     };
     story.fixture.apply(drain).unwrap();
     story.pass_with(None, 2);
@@ -414,7 +414,7 @@ fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
     (3..=NODES).for_each(|node| story.dies(node));
     story.pass(10);
     hear_refuses(&mut story, true);
-    let conditions = crate::heal::condition::Conditions::new;
+    let conditions = crate::heal::condition::HealthEvaluator::new;
     let (totals, unwell) = conditions(&story.fixture.0, &story.view, story.now, &story.settings).survey();
     assert_eq!((totals.no_spare, unwell.len()), (1, 1));
 }
@@ -461,7 +461,7 @@ fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
     };
     let mut story = Story::of(volume);
     let state = |story: &Story| {
-        let mut conditions = Conditions::new(&story.fixture.0, &story.view, story.now, &story.settings);
+        let mut conditions = HealthEvaluator::new(&story.fixture.0, &story.view, story.now, &story.settings);
         conditions.volume(VolumeId(1)).unwrap().repairs[0].state
     };
     story.dies(4);

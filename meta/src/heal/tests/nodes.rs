@@ -1,7 +1,7 @@
 //! The wait for a silent device, maintenance, the drain of a device, and what health counts.
 
 use super::*;
-use crate::heal::condition::{Conditions, Totals};
+use crate::heal::condition::{HealthEvaluator, Totals};
 
 /// Device 3 has just died, and the holder has ejected it.
 fn without_3() -> Story {
@@ -13,7 +13,7 @@ fn without_3() -> Story {
 }
 
 fn totals(story: &Story) -> Totals {
-    let mut conditions = Conditions::new(&story.fixture.0, &story.view, story.now, &story.settings);
+    let mut conditions = HealthEvaluator::new(&story.fixture.0, &story.view, story.now, &story.settings);
     let mut totals = Totals::default();
     totals.add(&conditions.volume(VolumeId(1)).unwrap());
     totals
@@ -62,13 +62,13 @@ fn the_wait_for_a_node_in_maintenance_begins_when_that_ends() {
             node: NodeId(3),
             duration_ms: 300_000,
             force: false,
-            silent: vec![],
+            unresponsive: vec![],
         })
         .unwrap();
     story.pass_with(None, 300);
-    assert_eq!((totals(&story).degraded, totals(&story).excused), (1, 1));
+    assert_eq!((totals(&story).degraded, totals(&story).in_maintenance), (1, 1));
     story.fixture.apply(Expire { now_ms: 400_000 }).unwrap();
-    assert_eq!(totals(&story).excused, 0);
+    assert_eq!(totals(&story).in_maintenance, 0);
     assert_replaced_after(&mut story, 60);
 }
 
@@ -77,7 +77,7 @@ fn a_drained_device_gives_its_copy_away_and_a_dead_one_is_not_waited_for() {
     let drain = DrainDevice {
         device: device(3),
         drain: true,
-        silent: vec![],
+        unresponsive: vec![],
     };
     let mut story = Story::new();
     story.fixture.apply(drain.clone()).unwrap();

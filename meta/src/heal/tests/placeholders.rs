@@ -16,7 +16,7 @@ fn created_short() -> (Story, GroupId) {
         })
         .unwrap();
     story.pass(2);
-    let id = *story.fixture.0.groups_not_whole().get_min().unwrap();
+    let id = *story.fixture.0.unhealthy_groups().get_min().unwrap();
     assert_eq!(story.fixture.0.groups()[&id].stale, [device(4)]);
     assert!(story.view.tasks.is_empty());
     (story, id)

@@ -8,7 +8,7 @@ use cairn_proto::planted::{BUILT_IN, Planted};
 use proptest::prelude::*;
 
 use super::*;
-use crate::heal::condition::Conditions;
+use crate::heal::condition::HealthEvaluator;
 
 const V: VolumeId = VolumeId(1);
 const CLIENT: ClientId = ClientId([1; 16]);
@@ -24,7 +24,7 @@ impl Story {
     /// A heartbeat of node 1 and its answer. Returns how many attachments it has named.
     fn beat(&mut self, sender: &mut HeldSender) -> usize {
         let changes = sender.changes();
-        sender.answered(self.view.heard_held(NodeId(1), &changes, &self.fixture.0, self.now));
+        sender.handle_response(self.view.record_held(NodeId(1), &changes, &self.fixture.0, self.now));
         changes.added.len() + changes.removed.len()
     }
 
@@ -50,12 +50,12 @@ impl Story {
             repaired_blocks: 0,
         };
         self.view
-            .heard_marked(id, report, (1, volume.revision), state, self.now);
+            .record_marked_report(id, report, (1, volume.revision), state, self.now);
     }
 
     fn pass_with_digest(&mut self, digest: u64, seconds: u64) {
         for _ in 0..seconds {
-            self.view.heard_digest("", CLIENT, digest, self.now);
+            self.view.handle_digest("", CLIENT, digest, self.now);
             self.pass(1);
         }
     }
@@ -111,7 +111,7 @@ fn a_new_leader_whose_answers_are_lost_fences_nobody() {
             for node in (1..=3).map(NodeId) {
                 story
                     .view
-                    .heard_held(node, &sender.changes(), &story.fixture.0, story.now);
+                    .record_held(node, &sender.changes(), &story.fixture.0, story.now);
             }
             story.pass(1);
             story.is_dead()
@@ -144,7 +144,7 @@ proptest! {
     #[test]
     fn lost_late_and_repeated_heartbeats_hide_no_attachment(steps in prop::collection::vec((0..7, 1..99usize), 0..80)) {
         let state = State::default();
-        let mut view = View::default();
+        let mut view = Observations::default();
         let mut sender = HeldSender::default();
         let mut held = BTreeSet::new();
         let mut sent = vec![sender.changes()];
@@ -153,7 +153,7 @@ proptest! {
         for (step, draw) in steps.into_iter().chain([(6, 0); 3]) {
             // No earlier doubt may cover a fault.
             now += Duration::from_millis(HOLDER_SILENCE_MS);
-            let mut hear = |changes: &_| view.heard_held(NodeId(1), changes, &state, now);
+            let mut hear = |changes: &_| view.record_held(NodeId(1), changes, &state, now);
             match step {
                 0 => {
                     held = &held ^ &[holder(draw as u64 % 5)].into();
@@ -161,12 +161,12 @@ proptest! {
                 }
                 1 => sent.push(sender.changes()),
                 2 => answers.push(hear(&sent[draw % sent.len()])),
-                3 => sender.answered(answers[draw % answers.len()]),
+                3 => sender.handle_response(answers[draw % answers.len()]),
                 4 => view.reset(now),
                 _ => {
                     let answer = hear(&sender.changes());
                     if step == 6 {
-                        sender.answered(answer);
+                        sender.handle_response(answer);
                     }
                     prop_assert!(held.iter().all(|it| !view.rules_out(NodeId(1), it, now)));
                 }
@@ -182,7 +182,7 @@ fn only_an_equal_digest_shows_that_a_guest_lives() {
     story.pass_with_digest(1, 200);
     story.pass_with_digest(2, 55);
     assert!(!story.is_dead());
-    assert_eq!(story.view.heard_digest("another", CLIENT, 1, story.now), 0);
+    assert_eq!(story.view.handle_digest("another", CLIENT, 1, story.now), 0);
     story.pass_with_digest(2, 6);
     assert!(story.is_dead() && story.keeper().is_some());
 }
@@ -190,7 +190,7 @@ fn only_an_equal_digest_shows_that_a_guest_lives() {
 #[test]
 fn a_digest_hides_neither_news_nor_a_late_report() {
     let mut story = Story::with_held(2);
-    let sum = |story: &mut Story| story.view.heard_digest("", CLIENT, 0, story.now);
+    let sum = |story: &mut Story| story.view.handle_digest("", CLIENT, 0, story.now);
     story.report(None, 0);
     assert_eq!(sum(&mut story), 1);
     story.healthy(V);
@@ -212,10 +212,10 @@ fn a_digest_does_not_hide_the_new_key_of_a_node() {
     story.attach(1, false);
     story.pass(1);
     story.healthy(V);
-    assert_eq!(story.view.heard_digest("", CLIENT, 1, story.now), 1);
+    assert_eq!(story.view.handle_digest("", CLIENT, 1, story.now), 1);
     story.fixture.apply(rotate("n1", 9)).unwrap();
     story.pass(1);
-    assert_eq!(story.view.heard_digest("", CLIENT, 1, story.now), 0);
+    assert_eq!(story.view.handle_digest("", CLIENT, 1, story.now), 0);
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn much_trouble_is_visited_in_parts_and_the_worst_group_comes_first() {
     story.pass(59);
     story.settings.rebuild_after /= 2;
     let survey = |story: &Story| {
-        Conditions::new(&story.fixture.0, &story.view, story.now, &story.settings).survey_with(|_, _| ())
+        HealthEvaluator::new(&story.fixture.0, &story.view, story.now, &story.settings).survey_with(|_, _| ())
     };
     for _ in 0..COUNT.div_ceil(SURVEY_VOLUMES_MAX as u64) {
         assert!(survey(&story).is_partial);
@@ -253,14 +253,14 @@ fn much_trouble_is_visited_in_parts_and_the_worst_group_comes_first() {
             assert!(
                 story
                     .view
-                    .survey_on(&story.fixture.0, story.now, &story.settings, |_, _| ())
+                    .advance_survey(&story.fixture.0, story.now, &story.settings, |_, _| ())
             )
         };
         assert!(story.visits(step) <= SURVEY_VOLUMES_MAX);
     }
     let found = survey(&story);
     assert_eq!(
-        (found.is_partial, found.totals.degraded, found.unwell[0].volume.0),
+        (found.is_partial, found.totals.degraded, found.unhealthy[0].volume.0),
         (false, COUNT, COUNT)
     );
     assert!(story.visits(|story| story.pass(1)) <= 4 * SWEEP_MAX);

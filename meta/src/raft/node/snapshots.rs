@@ -13,12 +13,12 @@ use super::MetaNode;
 use crate::limits::*;
 use crate::log::LogStore;
 use crate::raft::message::decode_message;
-use crate::raft::{Applied, NodeError, StepError};
+use crate::raft::{AppliedChange, NodeError, StepError};
 use crate::state::State;
 use crate::state::snapshot::check_level;
 
 #[derive(Default)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotTracker {
     /// Size in bytes of the latest Raft snapshot.
     bytes: u64,
     /// Feature level of the most recently started snapshot, or the cluster's initial level if there is none.
@@ -36,16 +36,16 @@ pub(super) struct Snapshots {
     incoming: Option<(u64, State)>,
 }
 
-impl Snapshots {
-    pub(super) fn after(bytes: u64, state: &State) -> Snapshots {
-        Snapshots {
+impl SnapshotTracker {
+    pub(super) fn after(bytes: u64, state: &State) -> SnapshotTracker {
+        SnapshotTracker {
             bytes,
             level: state.feature_level(),
-            ..Snapshots::default()
+            ..SnapshotTracker::default()
         }
     }
 
-    pub(super) fn offered(&mut self, to: u64, tick: u64) {
+    pub(super) fn record_offer(&mut self, to: u64, tick: u64) {
         self.sent.insert(to, tick);
         self.loading_until = tick + 2 * SNAPSHOT_RETRY_TICKS;
     }
@@ -107,11 +107,11 @@ impl<L: LogStore> MetaNode<L> {
         let mirror = self.raw.mut_store();
         mirror.install(snapshot);
         mirror.stored.hard_state = hard_state;
-        self.snapshots = Snapshots::after(self.log.snapshot_bytes(), &state);
+        self.snapshots = SnapshotTracker::after(self.log.snapshot_bytes(), &state);
         self.log.release(std::mem::replace(&mut self.state, state));
         self.applied = index;
         if let Some(audit) = &mut self.audit {
-            audit.push(Applied::Snapshot { index });
+            audit.push(AppliedChange::Snapshot { index });
         }
         Ok(())
     }
@@ -174,7 +174,7 @@ impl<L: LogStore> MetaNode<L> {
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (self.applied, mirror.term(self.applied)?);
         metadata.set_conf_state(mirror.conf_state.clone());
-        let mut kept = self.config.kept_entries * scale;
+        let mut kept = self.config.retained_entries * scale;
         if is_large {
             kept = kept.min(since / 4);
         }

@@ -1,7 +1,7 @@
 //! Every role makes every call of the `.proto` files. The answers must be what the guide's table says.
 
 use cairn_api::client::code_of;
-use cairn_trust::{Certificate, Credential, draw_key};
+use cairn_trust::{Certificate, Credential, generate_key};
 use prost_reflect::{DynamicMessage, MessageDescriptor, Value};
 use tonic::transport::Channel;
 
@@ -105,9 +105,9 @@ async fn furnish(admin: &MetaClient) {
 /// A client whose principal has this role, and the role's name.
 async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
     let host = bootstrap(&admin.endpoints()[0]).1;
-    let key = draw_key();
+    let key = generate_key();
     if role == Role::Meta {
-        return MetaClient::of(&host.self_made(role).unwrap());
+        return MetaClient::of(&host.self_issued(role).unwrap());
     }
     let own_if = |wanted: bool| Vec::from_iter(wanted.then(|| "own".to_string()));
     let request = CreatePrincipalRequest {
@@ -317,7 +317,7 @@ async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_mess
         tls::client_config(
             cluster.client().identity(),
             &Identity::new(&issued).key(),
-            tls::Expect::Meta,
+            tls::ServerIdentity::Meta,
         )
     };
     let mut bare = forged(7, 8);

@@ -2,12 +2,12 @@
 //! (D7), but may follow one as its migration target (D8). An operator may evict any guest.
 
 use cairn_api::Code;
-use cairn_proto::guests::{Claim, Verdict, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Verdict};
 use cairn_proto::ids::GuestTurn;
 
 use super::{Guests, LastClaim};
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -19,7 +19,7 @@ record! {
     /// Command that takes a volume away from its guest, and lets a repair worker fence the holder.
     pub struct EvictVolume {
         /// The volume whose guest is evicted.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Turn (count of grants to guests) of the guest to evict. The command is refused if another guest has got the
         /// volume since.
         pub turn: GuestTurn,
@@ -36,14 +36,14 @@ impl Guests {
         self.lost.iter().any(|loser| loser.follows)
     }
 
-    pub(super) fn judge_device(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
+    pub(super) fn decide_device_claim(&mut self, time_ms: u64, claim: &Claim, is_dead: bool) -> Verdict {
         let name = claim.guest.name;
         match self.lost.iter().find(|loser| loser.name == name) {
-            Some(loser) if !loser.follows => Verdict::Lost(loser.words(time_ms)),
-            Some(_) if claim.want != Want::Follow && self.guest.is_some() => Verdict::Following,
+            Some(loser) if !loser.follows => Verdict::Lost(loser.describe(time_ms)),
+            Some(_) if claim.kind != ClaimKind::Follow && self.guest.is_some() => Verdict::Following,
             Some(_) => self.grant(time_ms, claim),
             None if self.name() == Some(name) => self.grant(time_ms, claim),
-            None if claim.want == Want::Plug => self.plug(time_ms, claim, is_dead),
+            None if claim.kind == ClaimKind::Plug => self.plug(time_ms, claim, is_dead),
             // The name was pushed out of `lost`, or this claim arrives after the guest's disconnect notice.
             None => Verdict::Lost("the metadata servers no longer know it".to_string()),
         }
@@ -62,19 +62,21 @@ impl Guests {
             && !is_kin
             && let Some(loser) = self.lost.iter().rfind(|loser| loser.family == family)
         {
-            return Verdict::Lost(loser.words(time_ms));
+            return Verdict::Lost(loser.describe(time_ms));
         }
         if is_dead || !self.is_taken() {
             return self.grant(time_ms, claim);
         }
-        let Some(words) = self.guest.as_ref().map(|owner| owner.guest.words.clone()) else {
+        let Some(description) = self.guest.as_ref().map(|owner| owner.guest.description.clone()) else {
             return Verdict::Busy(FOLLOWER.to_string());
         };
-        if is_kin && let Some(follower) = self.lose(claim.guest.name, LastClaim::of(claim), &words, time_ms) {
+        if is_kin
+            && let Some(follower) = self.record_lost(claim.guest.name, LastClaim::of(claim), &description, time_ms)
+        {
             (follower.follows, follower.family) = (true, family);
             return Verdict::Following;
         }
-        Verdict::Busy(words)
+        Verdict::Busy(description)
     }
 }
 
@@ -111,21 +113,21 @@ impl State {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
         if command.turn != volume.guests.turn {
-            let words = format!(
+            let description = format!(
                 "a guest has got volume `{}` since this request: look at it again",
                 volume.name
             );
-            return Err(Refusal::new(Code::StaleGeneration, words));
+            return Err(Refusal::new(Code::StaleGeneration, description));
         }
-        let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.words);
+        let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.description);
         let who = guest.or(holder.map(|it| &it.address)).map_or(FOLLOWER, String::as_str);
         let message = format!("{who} was evicted from volume `{}`", volume.name);
         volume.evict("`cairn volume evict`", time_ms);
         // Devices must store the new descriptor promptly, or a metadata recovery could give the volume back to the
         // evicted guest.
-        volume.revise_at_once();
+        volume.revise_urgently();
         let volume = volume.clone();
-        self.note(Event::new(time_ms, EventKind::GuestEvicted, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventKind::GuestEvicted, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }

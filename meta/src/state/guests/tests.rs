@@ -23,7 +23,7 @@ impl Story {
         self.fixture.0.find(&by_name("v")).unwrap().1.guests.clone()
     }
 
-    fn claim(&mut self, run: u8, guest: u8, want: Want) -> ClaimVolume {
+    fn claim(&mut self, run: u8, guest: u8, want: ClaimKind) -> ClaimVolume {
         self.claims += 1;
         let claim = Claim {
             run: ClientId([run; 16]),
@@ -33,9 +33,9 @@ impl Story {
                 export: ExportId([1 + run % 2; 16]),
                 process: Some(guest.into()),
                 family: (guest > 1).then_some(Family([guest / 2; 16])),
-                words: format!("VM{guest}"),
+                description: format!("VM{guest}"),
             },
-            want,
+            kind: want,
             turn: self.guests().turn,
             holds: false,
             known_since: ClaimNumber(0),
@@ -52,30 +52,30 @@ impl Story {
     /// Applies the command, and checks the encodings on its way.
     fn send(&mut self, command: &ClaimVolume) -> Verdict {
         let wire = internal::ClaimVolumeRequest::of(None, command.claim.clone());
-        assert_eq!(wire.known().as_ref(), Some(&command.claim));
+        assert_eq!(wire.to_claim().as_ref(), Some(&command.claim));
         let logged = Logged {
             by: None,
             time_ms: 1,
             command: command.clone().into(),
         };
         assert_eq!(Logged::decode(&logged.encode().unwrap()), Ok(logged));
-        let Ok(Outcome::Ruled(ruling)) = self.fixture.apply(command.clone()) else {
+        let Ok(Outcome::ClaimDecided(ruling)) = self.fixture.apply(command.clone()) else {
             panic!("no ruling on {command:?}")
         };
         assert_eq!(
-            internal::ClaimVolumeResponse::from(ruling.clone()).known().as_ref(),
+            internal::ClaimVolumeResponse::from(ruling.clone()).to_ruling().as_ref(),
             Some(&ruling)
         );
         ruling.verdict
     }
 
-    fn ask(&mut self, run: u8, guest: u8, want: Want) -> Verdict {
+    fn ask(&mut self, run: u8, guest: u8, want: ClaimKind) -> Verdict {
         let claim = self.claim(run, guest, want);
         self.send(&claim)
     }
 
     /// The same for a guest whose only ring stands at this index.
-    fn ask_at(&mut self, run: u8, guest: u8, want: Want, index: u16) -> Verdict {
+    fn ask_at(&mut self, run: u8, guest: u8, want: ClaimKind, index: u16) -> Verdict {
         let mut command = self.claim(run, guest, want);
         command.claim.rings = RingPosition::of(&[index]);
         self.send(&command)
@@ -89,9 +89,9 @@ impl Story {
 #[test]
 fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
     let mut story = Story::new();
-    story.ask(1, 1, Want::Take);
+    story.ask(1, 1, ClaimKind::Take);
     let turn = Some(story.guests().turn);
-    story.ask(2, 2, Want::Read);
+    story.ask(2, 2, ClaimKind::Read);
     let (_, event) = story.fixture.0.events().next_back().unwrap();
     assert_eq!(
         (event.kind, &*event.message),
@@ -104,20 +104,20 @@ fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
         }),
         Some(Code::LostDisk)
     );
-    story.ask(2, 2, Want::Goodbye);
+    story.ask(2, 2, ClaimKind::Disconnect);
     assert_eq!(
-        story.ask(3, 1, Want::Read),
+        story.ask(3, 1, ClaimKind::Read),
         Verdict::Lost("it lost the disk to VM2 0 s ago".into())
     );
-    story.ask(3, 1, Want::Goodbye);
-    assert_eq!(story.ask(3, 1, Want::Read), Verdict::Granted);
+    story.ask(3, 1, ClaimKind::Disconnect);
+    assert_eq!(story.ask(3, 1, ClaimKind::Read), Verdict::Granted);
 }
 
 #[test]
 fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
     let mut story = Story::new();
     for guest in 1..=66 {
-        story.ask(1, guest, Want::Take);
+        story.ask(1, guest, ClaimKind::Take);
     }
     let guests = story.guests();
     assert_eq!(
@@ -131,7 +131,7 @@ fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
     );
     assert!(
         recovered
-            .judge(1, &story.claim(1, 66, Want::Goodbye).claim, None, false)
+            .decide_claim(1, &story.claim(1, 66, ClaimKind::Disconnect).claim, None, false)
             .is_vacant
     );
 }
@@ -150,7 +150,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
         force: false,
     };
     let in_use = Some(Code::VolumeAttached);
-    story.ask(1, 1, Want::Take);
+    story.ask(1, 1, ClaimKind::Take);
     story.fixture.apply(attach("v", 1, true)).unwrap();
     assert_eq!(story.refusal(set(true, true)), in_use);
     let generation = Generation::new(1).unwrap();
@@ -165,7 +165,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
             next_write: None,
         })
         .unwrap();
-    let import = story.claim(2, 0, Want::Unused);
+    let import = story.claim(2, 0, ClaimKind::TakeIfUnused);
     assert_eq!(
         [
             story.refusal(import),
@@ -177,11 +177,11 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
 
     assert_eq!(story.refusal(set(true, true)), None);
     for guest in [2, 3, 2] {
-        assert_eq!(story.ask(1, guest, Want::Take), Verdict::Granted);
+        assert_eq!(story.ask(1, guest, ClaimKind::Take), Verdict::Granted);
     }
     assert_eq!(story.refusal(set(false, false)), None);
-    assert!(matches!(story.ask(1, 1, Want::Take), Verdict::Lost(_)));
-    assert_eq!(story.ask(2, 0, Want::Unused), Verdict::Granted);
+    assert!(matches!(story.ask(1, 1, ClaimKind::Take), Verdict::Lost(_)));
+    assert_eq!(story.ask(2, 0, ClaimKind::TakeIfUnused), Verdict::Granted);
     assert_eq!(story.refusal(delete()), None);
 }
 
@@ -189,8 +189,8 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
 fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
     let mut story = Story::new();
     story.fixture.0.find_mut(&by_name("v")).unwrap().1.unclaimed = true;
-    story.fixture.0.follow_changes();
-    let mut reader = story.claim(1, 2, Want::Beside);
+    story.fixture.0.update_lookup();
+    let mut reader = story.claim(1, 2, ClaimKind::ReadAlongside);
     reader.claim.holds = true;
     assert_eq!(story.refusal(reader), Some(Code::Recovering));
 }
@@ -198,37 +198,45 @@ fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
 #[test]
 fn a_reader_outlives_its_export_until_somebody_may_have_written() {
     let mut story = Story::new();
-    story.ask(1, 1, Want::Take);
+    story.ask(1, 1, ClaimKind::Take);
     for run in [1, 3] {
-        assert_eq!(story.ask(run, 2, Want::Read), Verdict::Beside);
+        assert_eq!(story.ask(run, 2, ClaimKind::Read), Verdict::ReadAlongside);
     }
-    story.ask(3, 1, Want::Take);
-    assert!(matches!(story.ask(3, 2, Want::Take), Verdict::Lost(_)));
+    story.ask(3, 1, ClaimKind::Take);
+    assert!(matches!(story.ask(3, 2, ClaimKind::Take), Verdict::Lost(_)));
 }
 
 #[test]
 fn readers_push_out_no_zombie_and_take_nothing_after_a_recovery() {
     let mut story = Story::new();
     for guest in 1..=70 {
-        story.ask(1, guest, if guest <= 2 { Want::Take } else { Want::Beside });
+        story.ask(
+            1,
+            guest,
+            if guest <= 2 {
+                ClaimKind::Take
+            } else {
+                ClaimKind::ReadAlongside
+            },
+        );
     }
-    assert!(matches!(story.ask(1, 1, Want::Take), Verdict::Lost(_)));
+    assert!(matches!(story.ask(1, 1, ClaimKind::Take), Verdict::Lost(_)));
     let mut recovered = Guests {
         turn: story.guests().turn,
-        ..story.guests().bare().restored()
+        ..story.guests().for_descriptor().restored()
     };
     assert_eq!(
         recovered
-            .judge(1, &story.claim(3, 99, Want::Read).claim, None, false)
+            .decide_claim(1, &story.claim(3, 99, ClaimKind::Read).claim, None, false)
             .verdict,
-        Verdict::Beside
+        Verdict::ReadAlongside
     );
 }
 
 #[test]
 fn force_takes_the_disk_also_when_no_setting_changes() {
     let mut story = Story::new();
-    story.ask(1, 1, Want::Take);
+    story.ask(1, 1, ClaimKind::Take);
     assert_eq!(
         story.refusal(SetVolume {
             volume: by_name("v"),
@@ -243,31 +251,31 @@ fn force_takes_the_disk_also_when_no_setting_changes() {
 #[test]
 fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
     let mut story = Story::new();
-    story.ask(1, 1, Want::Take);
-    let mut early = story.claim(2, 2, Want::Read);
+    story.ask(1, 1, ClaimKind::Take);
+    let mut early = story.claim(2, 2, ClaimKind::Read);
     (early.claim.rings, early.claim.may_wait) = (RingPosition::of(&[7]), true);
-    assert_eq!(story.send(&early), Verdict::Nothing);
-    story.ask_at(1, 1, Want::Handover, 7);
-    assert!(matches!(story.ask_at(2, 3, Want::Read, 6), Verdict::Lost(_)));
-    story.ask(1, 1, Want::Ended);
+    assert_eq!(story.send(&early), Verdict::NotGranted);
+    story.ask_at(1, 1, ClaimKind::Handover, 7);
+    assert!(matches!(story.ask_at(2, 3, ClaimKind::Read, 6), Verdict::Lost(_)));
+    story.ask(1, 1, ClaimKind::Exited);
     assert_eq!(story.send(&early), Verdict::Granted);
 
     // The migration fails, and the source goes on. Its handover comes once more, and then the target wakes up.
-    let mut late = story.claim(2, 2, Want::Handover);
+    let mut late = story.claim(2, 2, ClaimKind::Handover);
     late.claim.rings = RingPosition::of(&[9]);
     story.send(&late);
-    assert_eq!(story.ask_at(2, 2, Want::Read, 9), Verdict::Granted);
+    assert_eq!(story.ask_at(2, 2, ClaimKind::Read, 9), Verdict::Granted);
     story.send(&late);
-    assert!(matches!(story.ask_at(1, 4, Want::Read, 9), Verdict::Lost(_)));
+    assert!(matches!(story.ask_at(1, 4, ClaimKind::Read, 9), Verdict::Lost(_)));
     assert!(
-        matches!(story.ask(3, 4, Want::Read), Verdict::Lost(_)),
+        matches!(story.ask(3, 4, ClaimKind::Read), Verdict::Lost(_)),
         "nor after a reboot"
     );
 
     // A saved VM is restored. A zombie hands nothing over.
-    story.ask_at(2, 2, Want::Goodbye, 11);
-    story.ask_at(3, 4, Want::Handover, 12);
-    assert_eq!(story.ask_at(2, 5, Want::Read, 11), Verdict::Granted);
+    story.ask_at(2, 2, ClaimKind::Disconnect, 11);
+    story.ask_at(3, 4, ClaimKind::Handover, 12);
+    assert_eq!(story.ask_at(2, 5, ClaimKind::Read, 11), Verdict::Granted);
     let mut events = story.fixture.0.events();
     assert!(!events.any(|(_, event)| event.kind == EventKind::TakenOver));
 }
@@ -276,19 +284,22 @@ fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
 #[test]
 fn a_follower_outlasts_restarts_but_no_other_guest() {
     let mut story = Story::new();
-    assert_eq!(story.ask(1, 2, Want::Plug), Verdict::Granted);
+    assert_eq!(story.ask(1, 2, ClaimKind::Plug), Verdict::Granted);
     let busy =
         "volume `v` is in use by VM2: stop its guest first, or take the disk from it with `cairn volume evict v`";
-    assert_eq!(story.ask(2, 4, Want::Plug), Verdict::Busy(busy.into()));
-    let mut recovered = story.guests().bare().restored();
+    assert_eq!(story.ask(2, 4, ClaimKind::Plug), Verdict::Busy(busy.into()));
+    let mut recovered = story.guests().for_descriptor().restored();
     recovered.turn = story.guests().turn;
-    let plug = story.claim(2, 3, Want::Plug);
-    assert_eq!(recovered.judge(1, &plug.claim, None, false).verdict, Verdict::Following);
+    let plug = story.claim(2, 3, ClaimKind::Plug);
+    assert_eq!(
+        recovered.decide_claim(1, &plug.claim, None, false).verdict,
+        Verdict::Following
+    );
     assert_eq!(story.send(&plug), Verdict::Following);
-    assert_eq!(story.ask(3, 2, Want::Resume), Verdict::Granted);
-    assert_eq!(story.ask(4, 3, Want::Resume), Verdict::Following);
+    assert_eq!(story.ask(3, 2, ClaimKind::Resume), Verdict::Granted);
+    assert_eq!(story.ask(4, 3, ClaimKind::Resume), Verdict::Following);
 
-    let mut other = story.claim(2, 4, Want::Plug);
+    let mut other = story.claim(2, 4, ClaimKind::Plug);
     other.dead = Some(plug.claim.turn);
     assert!(
         matches!(story.send(&other), Verdict::Busy(_)),
@@ -296,9 +307,9 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
     );
     other.dead = Some(other.claim.turn);
     assert_eq!(story.send(&other), Verdict::Granted);
-    story.ask(2, 4, Want::Ended);
+    story.ask(2, 4, ClaimKind::Exited);
     assert_eq!(
-        story.ask(4, 3, Want::Follow),
+        story.ask(4, 3, ClaimKind::Follow),
         Verdict::Lost("it lost the disk to VM4 0 s ago".into())
     );
 }
@@ -306,8 +317,8 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
 #[test]
 fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
     let mut story = Story::new();
-    story.ask(1, 2, Want::Plug);
-    story.ask(2, 3, Want::Plug);
+    story.ask(1, 2, ClaimKind::Plug);
+    story.ask(2, 3, ClaimKind::Plug);
     story.fixture.apply(attach("v", 1, true)).unwrap();
     let evict = EvictVolume {
         volume: by_name("v"),
@@ -320,9 +331,9 @@ fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
     story.fixture.apply(attach("v", 1, true)).unwrap();
     assert!(story.fixture.0.find(&by_name("v")).unwrap().1.is_evicted());
     for (run, guest) in [(1, 2), (2, 3)] {
-        assert!(matches!(story.ask(run, guest, Want::Resume), Verdict::Lost(_)));
+        assert!(matches!(story.ask(run, guest, ClaimKind::Resume), Verdict::Lost(_)));
     }
-    assert_eq!(story.ask(2, 4, Want::Plug), Verdict::Granted);
+    assert_eq!(story.ask(2, 4, ClaimKind::Plug), Verdict::Granted);
     assert_eq!(story.refusal(evict), Some(Code::StaleGeneration));
 }
 
@@ -332,9 +343,9 @@ fn check_device(before: &Guests, claim: &Claim, verdict: &Verdict, after: &Guest
     let follows = |guests: &Guests| guests.lost.iter().any(|loser| loser.name == name && loser.follows);
     match verdict {
         Verdict::Granted if after == before || before.name() == Some(name) => {}
-        Verdict::Granted if follows(before) => assert!(claim.want == Want::Follow || before.guest.is_none(), "D8"),
+        Verdict::Granted if follows(before) => assert!(claim.kind == ClaimKind::Follow || before.guest.is_none(), "D8"),
         Verdict::Granted => assert!(
-            claim.want == Want::Plug && !before.is_taken() && !before.lost_names().contains(&name),
+            claim.kind == ClaimKind::Plug && !before.is_taken() && !before.lost_names().contains(&name),
             "D1, D7"
         ),
         Verdict::Following => {
@@ -358,35 +369,35 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
         Vec::from_iter(all.filter(|(name, _)| *name != GuestName::NONE))
     };
     for (known, last) in names(before) {
-        let is_heard = claim.want == Want::Goodbye && last.run == claim.run && last.number < claim.number;
-        let leaves = known == name && (is_heard || claim.want == Want::Ended);
+        let is_heard = claim.kind == ClaimKind::Disconnect && last.run == claim.run && last.number < claim.number;
+        let leaves = known == name && (is_heard || claim.kind == ClaimKind::Exited);
         let count = names(after).iter().filter(|(other, _)| *other == known).count();
         assert_eq!(count, usize::from(!leaves), "D1, D2: only a goodbye forgets {known}");
     }
-    if !claim.want.is_goodbye() && (claim.turn != before.turn || (claim.holds && !holds)) {
+    if !claim.kind.is_leaving() && (claim.turn != before.turn || (claim.holds && !holds)) {
         assert_eq!(after, before, "D4: an old claim changes nothing");
     }
-    if matches!(claim.want, Want::Plug | Want::Resume | Want::Follow) {
+    if matches!(claim.kind, ClaimKind::Plug | ClaimKind::Resume | ClaimKind::Follow) {
         return check_device(before, claim, verdict, after);
     }
     if let Some(loser) = before.lost.iter().find(|loser| loser.name == name) {
-        let is_known = loser.is_beside && loser.last.run == claim.run && loser.last.number >= claim.known_since;
+        let is_known = loser.is_side_reader && loser.last.run == claim.run && loser.last.number >= claim.known_since;
         let is_known = is_known || loser.quiet_turn == Some(before.turn);
         assert!(
-            is_known || matches!(verdict, Verdict::Lost(_) | Verdict::Nothing),
+            is_known || matches!(verdict, Verdict::Lost(_) | Verdict::NotGranted),
             "D1, D5"
         );
     }
     for loser in after
         .lost
         .iter()
-        .filter(|loser| loser.is_beside && !before.lost.contains(loser))
+        .filter(|loser| loser.is_side_reader && !before.lost.contains(loser))
     {
-        assert_eq!((loser.name, verdict), (name, &Verdict::Beside), "D5");
+        assert_eq!((loser.name, verdict), (name, &Verdict::ReadAlongside), "D5");
     }
     let is_new = name != GuestName::NONE && names(before).iter().all(|(known, _)| *known != name);
     if is_new && claim.rings.is_some() && claim.rings != before.handover {
-        assert!(matches!(verdict, Verdict::Lost(_) | Verdict::Nothing), "D6");
+        assert!(matches!(verdict, Verdict::Lost(_) | Verdict::NotGranted), "D6");
     }
     assert!(
         after.turn == before.turn || after.handover.is_none(),
@@ -397,13 +408,13 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
             assert_eq!(after.guest.as_ref().unwrap().guest, claim.guest);
             assert!(after == before || after.turn > before.turn, "D4");
         }
-        Verdict::Beside => assert!(name == GuestName::NONE || after.lost_names().contains(&name), "D5"),
+        Verdict::ReadAlongside => assert!(name == GuestName::NONE || after.lost_names().contains(&name), "D5"),
         Verdict::Lost(_) => {
             assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
             assert_eq!(after.guest, before.guest);
         }
         Verdict::Following | Verdict::Busy(_) => panic!("{verdict:?} is only for block devices"),
-        Verdict::Nothing => assert_eq!(after.turn, before.turn),
+        Verdict::NotGranted => assert_eq!(after.turn, before.turn),
     }
 }
 
@@ -412,20 +423,20 @@ proptest! {
 
     #[test]
     fn claims_keep_the_rules_also_when_they_come_late_or_twice(
-        steps in prop::collection::vec((1..4u8, 0..5u8, 0..Want::ALL.len(), 0..8u8, any::<prop::sample::Index>()), 1..60),
+        steps in prop::collection::vec((1..4u8, 0..5u8, 0..ClaimKind::ALL.len(), 0..8u8, any::<prop::sample::Index>()), 1..60),
     ) {
         let mut story = Story::new();
         let mut made = Vec::new();
         let mut holder = 0;
         for (run, guest, want, twist, earlier) in steps {
             let before = story.guests();
-            if Want::ALL[want] == Want::Unused {
+            if ClaimKind::ALL[want] == ClaimKind::TakeIfUnused {
                 story.fixture.apply(attach("v", run, true)).unwrap();
                 holder = run;
                 prop_assert_eq!(story.guests(), before, "D3: an attachment moves no name");
                 continue;
             }
-            let mut command = story.claim(run, guest, Want::ALL[want]);
+            let mut command = story.claim(run, guest, ClaimKind::ALL[want]);
             command.claim.holds = twist == 0;
             if twist == 1 {
                 command.claim.known_since = command.claim.number;

@@ -8,10 +8,10 @@ use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::units::ByteSize;
 
-use super::{DeleteSnapshots, Kind, Snapshot};
+use super::{DeleteSnapshots, Snapshot, SnapshotKind};
 use crate::limits::{CLONES_NAMED_MAX, ORIGINS_MAX};
 use crate::state::codec::record;
-use crate::state::command::{CreateVolume, Selector};
+use crate::state::command::{CreateVolume, VolumeRef};
 use crate::state::events::EventKind;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -46,7 +46,7 @@ record! {
     /// volume that is not a clone.
     pub struct FlattenVolume {
         /// The clone to flatten.
-        pub volume: Selector,
+        pub volume: VolumeRef,
     }
 }
 
@@ -55,7 +55,7 @@ record! {
     /// Idempotent.
     pub struct EndOrigin {
         /// The clone that has been flattened.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
         /// Epoch of each group configuration whose members the holder has checked, ordered by group index.
@@ -116,7 +116,7 @@ impl State {
     /// Returns the snapshot that a clone's `origin` refers to, if it still exists with its data.
     pub fn source_of(&self, origin: &CloneOrigin) -> Option<&Snapshot> {
         let snapshot = self.volumes.get(&origin.volume)?.history.snapshots.get(&origin.layer);
-        snapshot.filter(|snapshot| snapshot.cut == origin.cut && snapshot.kind != Kind::Mark)
+        snapshot.filter(|snapshot| snapshot.cut == origin.cut && snapshot.kind != SnapshotKind::Bookmark)
     }
 
     pub(in crate::state) fn clone_volume(&mut self, time_ms: u64, command: &CloneVolume) -> Result<Outcome, Refusal> {
@@ -126,13 +126,13 @@ impl State {
     }
 
     pub(in crate::state) fn clone_head(&mut self, time_ms: u64, command: &CloneHead) -> Result<Outcome, Refusal> {
-        let (id, source) = self.find_live(&Selector::Id(command.source))?;
+        let (id, source) = self.find_live(&VolumeRef::Id(command.source))?;
         let taken = command.taken.map(|layer| source.snapshot(layer)).transpose()?;
         let mut hidden = source
             .history
             .snapshots
             .iter()
-            .filter(|(_, it)| it.kind == Kind::Hidden);
+            .filter(|(_, it)| it.kind == SnapshotKind::Hidden);
         let shared = hidden.find(|(_, it)| taken.map_or(!source.may_differ_from(it), |taken| taken.equals(it)));
         let layer = shared.map(|(layer, _)| *layer).or(command.taken);
         let layer = layer.ok_or_else(|| source.no_snapshot("that is hidden and equals it"))?;
@@ -177,24 +177,24 @@ impl State {
             return Ok(self.outcome_of(*id));
         }
         if create.size_bytes < origin.size_bytes {
-            let words = format!(
+            let message = format!(
                 "`{name}` has {}: give its clone at least that size",
                 ByteSize(origin.size_bytes)
             );
-            return Err(Refusal::new(Code::InvalidSize, words));
+            return Err(Refusal::new(Code::InvalidSize, message));
         }
         if self.origins_of(volume).len() >= ORIGINS_MAX {
-            let words = format!(
+            let message = format!(
                 "a clone has at most {ORIGINS_MAX} origins: run `cairn volume flatten {}` first",
                 source.name
             );
-            return Err(Refusal::new(Code::TooDeep, words));
+            return Err(Refusal::new(Code::TooDeep, message));
         }
         self.create_volume(time_ms, &create)?;
         let id = self.names[&create.name];
         self.volumes.get_mut(&id).expect("it was just created").history.origin = Some(origin);
         self.change_source(&origin, |source| source.clones.extend([id]));
-        self.note_of(
+        self.log_volume_event(
             id,
             time_ms,
             EventKind::VolumeCloned,
@@ -221,23 +221,23 @@ impl State {
             volume.history.flatten = true;
             volume.revise();
             let message = format!("volume `{}` gets its own copy of its origin", volume.name);
-            self.note_of(id, time_ms, EventKind::FlattenBegan, message);
+            self.log_volume_event(id, time_ms, EventKind::FlattenBegan, message);
         }
         Ok(self.outcome_of(id))
     }
 
     /// Checks that a user has requested flattening before a holder may remove the clone's origin. The clone's snapshots
     /// read from the origin too.
-    pub(in crate::state) fn check_flattens(&self, volume: &Selector) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_flattens(&self, volume: &VolumeRef) -> Result<(), Refusal> {
         let (_, volume) = self.find(volume)?;
         if volume.history.origin.is_none() || volume.history.flatten {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "volume `{}` is not being flattened: run `cairn volume flatten` first",
             volume.name
         );
-        Err(Refusal::new(Code::StaleTable, words))
+        Err(Refusal::new(Code::StaleTable, message))
     }
 
     pub(in crate::state) fn end_origin(&mut self, time_ms: u64, command: &EndOrigin) -> Result<Outcome, Refusal> {
@@ -254,8 +254,8 @@ impl State {
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.history.origin, volume.history.flatten) = (None, false);
         volume.note_rewritten();
-        volume.revise_at_once();
-        self.note_of(
+        volume.revise_urgently();
+        self.log_volume_event(
             id,
             time_ms,
             EventKind::Flattened,
@@ -292,7 +292,7 @@ impl State {
         });
         if self
             .source_of(origin)
-            .is_some_and(|source| source.kind == Kind::Hidden && !source.is_cloned())
+            .is_some_and(|source| source.kind == SnapshotKind::Hidden && !source.is_cloned())
             && let Some(volume) = self.volumes.get_mut(&origin.volume)
             && let Ok(table) = volume.history.table.delete(origin.layer)
             && let Some(snapshot) = volume.history.snapshots.remove(&origin.layer)
@@ -302,7 +302,7 @@ impl State {
                 "snapshot `{}@{}` was deleted after its last clone",
                 volume.name, snapshot.name
             );
-            self.note_of(origin.volume, time_ms, EventKind::SnapshotDeleted, message);
+            self.log_volume_event(origin.volume, time_ms, EventKind::SnapshotDeleted, message);
         }
         self.end_retention(time_ms, origin.volume);
     }
@@ -342,14 +342,14 @@ impl State {
             count if names.is_empty() => names.push(format!("{count} of other tenants")),
             count => names.push(format!("and {count} more")),
         }
-        let words = format!(
+        let message = format!(
             "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them, or say \
              --when-unused{foreign}",
             volume.name,
             snapshot.name,
             names.join(", ")
         );
-        Err(Refusal::new(Code::HasClones, words))
+        Err(Refusal::new(Code::HasClones, message))
     }
 }
 
@@ -358,12 +358,12 @@ impl Volume {
         if force || !snapshot.may_have_clones {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "snapshot `{}@{}` may have had clones before the metadata was recovered: check that no volume is \
              missing, and say --force",
             self.name, snapshot.name
         );
-        Err(Refusal::new(Code::HasClones, words))
+        Err(Refusal::new(Code::HasClones, message))
     }
 
     /// Returns whether this volume could be the result of the same clone request, making `create` a retry. A clone that

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
 
-use super::{Kind, Snapshot};
+use super::{Snapshot, SnapshotKind};
 use crate::limits::DELETIONS_AT_ONCE_MAX;
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -36,7 +36,7 @@ record! {
     /// their pages (rule V15).
     pub struct CloseSpans {
         /// The volume whose view table is changed.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
         /// Revision of the view table under which the holder verified that no replica has pages left to remove.
@@ -65,7 +65,7 @@ impl State {
         let mut changed = BTreeMap::new();
         let mut events = Vec::new();
         for (id, layer) in &command.snapshots {
-            let (_, known) = self.find(&Selector::Id(*id))?;
+            let (_, known) = self.find(&VolumeRef::Id(*id))?;
             let volume = changed.entry(*id).or_insert_with(|| known.clone());
             let Some(snapshot) = volume.history.snapshots.get(layer).cloned() else {
                 continue;
@@ -73,11 +73,11 @@ impl State {
             let name = format!("{}@{}", volume.name, snapshot.name);
             if let Some(fate) = self.delete_one(volume, *layer, snapshot, command)? {
                 let event = Event::new(time_ms, EventKind::SnapshotDeleted, format!("snapshot `{name}` {fate}"));
-                events.push(event.of_volume(*id, &volume.name).because(&command.cause));
+                events.push(event.of_volume(*id, &volume.name).with_cause(&command.cause));
             }
         }
         self.volumes.extend(changed);
-        events.into_iter().for_each(|event| self.note(event));
+        events.into_iter().for_each(|event| self.log_event(event));
         command
             .snapshots
             .iter()
@@ -95,16 +95,16 @@ impl State {
         command: &DeleteSnapshots,
     ) -> Result<Option<&'static str>, Refusal> {
         match snapshot.kind {
-            Kind::Hidden => return Ok(None),
-            Kind::Mark if command.keep_bookmark => return Ok(None),
-            Kind::Mark => {
+            SnapshotKind::Hidden => return Ok(None),
+            SnapshotKind::Bookmark if command.keep_bookmark => return Ok(None),
+            SnapshotKind::Bookmark => {
                 return Ok(volume
                     .history
                     .snapshots
                     .remove(&layer)
                     .map(|_| "has no bookmark any more"));
             }
-            Kind::Kept => {}
+            SnapshotKind::Live => {}
         }
         snapshot.check_unlocked(&volume.name, "nobody can delete it earlier")?;
         if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
@@ -112,11 +112,11 @@ impl State {
         }
         // A holder from before the metadata recovery may still report a newer table, which would replace this one.
         if volume.unclaimed {
-            let words = format!(
+            let message = format!(
                 "nobody has held volume `{}` since the recovery of the metadata: try again in two minutes",
                 volume.name
             );
-            return Err(Refusal::new(Code::Recovering, words));
+            return Err(Refusal::new(Code::Recovering, message));
         }
         if !command.when_unused {
             self.check_no_clones(volume, &snapshot)?;
@@ -127,7 +127,7 @@ impl State {
             volume.history.snapshots.insert(
                 layer,
                 Snapshot {
-                    kind: Kind::Hidden,
+                    kind: SnapshotKind::Hidden,
                     ..snapshot
                 },
             );
@@ -137,7 +137,7 @@ impl State {
             true => volume.history.snapshots.insert(
                 layer,
                 Snapshot {
-                    kind: Kind::Mark,
+                    kind: SnapshotKind::Bookmark,
                     ..snapshot
                 },
             ),
@@ -154,8 +154,8 @@ impl State {
     pub(in crate::state) fn close_spans(&mut self, command: &CloseSpans) -> Result<Outcome, Refusal> {
         let (id, volume) = self.held_mut(&command.volume, command.generation)?;
         if volume.history.table.revision() != command.table_revision {
-            let words = format!("the table of volume `{}` has changed: look at it again", volume.name);
-            return Err(Refusal::new(Code::StaleTable, words));
+            let message = format!("the table of volume `{}` has changed: look at it again", volume.name);
+            return Err(Refusal::new(Code::StaleTable, message));
         }
         volume.set_table(volume.history.table.close_spans()?);
         volume.note_rewritten();

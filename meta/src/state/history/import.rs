@@ -15,9 +15,9 @@
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, Version, VolumeId};
 
-use super::{DeleteSnapshots, RequestId, RollBack, Target};
+use super::{DeleteSnapshots, RequestId, RollBack, RollbackTarget};
 use crate::state::codec::record;
-use crate::state::command::{DeleteVolume, Selector};
+use crate::state::command::{DeleteVolume, VolumeRef};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -72,11 +72,11 @@ impl Volume {
         if self.history.import.is_none_or(|import| Some(import.client) == client) {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "an import into volume `{}` is under way, or is being undone: try again",
             self.name
         );
-        Err(Refusal::new(Code::Recovering, words))
+        Err(Refusal::new(Code::Recovering, message))
     }
 
     /// Starts or finishes an import, as `step` says. Idempotent.
@@ -91,8 +91,8 @@ impl Volume {
             }
         };
         if !is_possible {
-            let words = format!("the import has lost volume `{}`: begin it again", self.name);
-            return Err(Refusal::new(Code::StaleGeneration, words));
+            let message = format!("the import has lost volume `{}`: begin it again", self.name);
+            return Err(Refusal::new(Code::StaleGeneration, message));
         }
         if step.finish {
             self.history.imported_by = Some(client);
@@ -125,20 +125,20 @@ impl Volume {
 
 impl State {
     pub(in crate::state) fn undo_import(&mut self, time_ms: u64, command: &UndoImport) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find(&Selector::Id(command.volume))?;
+        let (id, volume) = self.find(&VolumeRef::Id(command.volume))?;
         if volume.abandoned_import() != Some(command.import) {
             return Err(volume.not_at_rest());
         }
         let Some(undo) = command.import.undo else {
-            let volume = Selector::Id(id);
+            let volume = VolumeRef::Id(id);
             let force = true;
             let outcome = self.delete_volume(time_ms, &DeleteVolume { volume, force })?;
-            self.give_cause(UNDONE);
+            self.set_last_event_cause(UNDONE);
             return Ok(outcome);
         };
         let rollback = RollBack {
             id: RequestId(command.import.client.0),
-            targets: vec![Target {
+            targets: vec![RollbackTarget {
                 volume: id,
                 snapshot: undo,
                 generation: volume.generation,
@@ -148,12 +148,12 @@ impl State {
             keep_undone: false,
         };
         let before = volume.clone();
-        self.find_mut(&Selector::Id(id))?.1.end_import();
+        self.find_mut(&VolumeRef::Id(id))?.1.end_import();
         if let Err(refusal) = self.roll_back(time_ms, "", &rollback) {
             self.volumes.insert(id, before);
             return Err(refusal);
         }
-        self.give_cause(UNDONE);
+        self.set_last_event_cause(UNDONE);
         self.drop_undo(time_ms, id, undo);
         Ok(Outcome::Done)
     }

@@ -16,10 +16,10 @@ use cairn_api::Code;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::units::utc;
 
-use super::{History, Kind, Snapshot};
+use super::{History, Snapshot, SnapshotKind};
 use crate::limits::{LOCK_MS_MAX, LOCK_SPANS_MAX};
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -93,12 +93,12 @@ impl Snapshot {
     /// forbids.
     pub(in crate::state) fn check_unlocked(&self, volume: &str, effect: &str) -> Result<(), Refusal> {
         let Some(lock) = self.lock else { return Ok(()) };
-        let words = format!(
+        let message = format!(
             "snapshot `{volume}@{}` is locked until {}: {effect}",
             self.name,
             utc(lock.until_ms)
         );
-        Err(Refusal::new(Code::SnapshotLocked, words))
+        Err(Refusal::new(Code::SnapshotLocked, message))
     }
 }
 
@@ -152,7 +152,7 @@ impl State {
         check_lock_length(command.length_ms)?;
         let (id, layer) = command.snapshot;
         let lock = self.new_lock(time_ms, command.length_ms);
-        let (_, volume) = self.find_mut(&Selector::Id(id))?;
+        let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
         let mut snapshot = volume.snapshot(layer)?.clone();
         if snapshot.lock.is_some_and(|old| old.until_ms > lock.until_ms) {
             snapshot.check_unlocked(&volume.name, "a lock only grows, so give a longer time")?;
@@ -165,8 +165,8 @@ impl State {
             utc(lock.until_ms)
         );
         volume.history.snapshots.insert(layer, snapshot);
-        volume.revise_at_once();
-        self.note_of(id, time_ms, EventKind::SnapshotLocked, message);
+        volume.revise_urgently();
+        self.log_volume_event(id, time_ms, EventKind::SnapshotLocked, message);
         Ok(Outcome::Done)
     }
 
@@ -177,7 +177,7 @@ impl State {
 
     pub(in crate::state) fn end_locks(&mut self, command: &EndLocks) -> Result<Outcome, Refusal> {
         let clock_ms = self.lock_clock_ms;
-        let (_, volume) = self.find_mut(&Selector::Id(command.volume))?;
+        let (_, volume) = self.find_mut(&VolumeRef::Id(command.volume))?;
         for snapshot in volume.history.snapshots.values_mut() {
             snapshot.lock.take_if(|lock| lock.is_over(command.agreed_ms, clock_ms));
         }
@@ -196,14 +196,14 @@ impl State {
             let history = &mut self.volumes.get_mut(&id).expect("the volume is served").history;
             let covered = history.snapshots.range_mut(span.first..=span.last);
             covered
-                .filter(|(_, it)| it.kind == Kind::Kept)
+                .filter(|(_, it)| it.kind == SnapshotKind::Live)
                 .for_each(|(_, it)| it.extend_lock(lock));
         }
     }
 
     /// Checks that the replicas of volume `id` that a metadata recovery has kept may be discarded. Fails if they may be
     /// the last replicas of a locked snapshot.
-    pub(in crate::state) fn check_found_unlocked(&self, time_ms: u64, id: VolumeId) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_discovered_unlocked(&self, time_ms: u64, id: VolumeId) -> Result<(), Refusal> {
         if let Some(volume) = self.volumes.get(&id) {
             let has_lost =
                 self.recovery.newer.contains_key(&id) && self.groups_of(id).any(|(_, it)| it.origin.loss_accepted);
@@ -211,7 +211,7 @@ impl State {
             let mut at_risk = snapshots.filter(|it| has_lost && it.cut.generation().get() < volume.generation_floor);
             return at_risk.try_for_each(|it| it.check_unlocked(&volume.name, "keep the late replicas until then"));
         }
-        let Some(found) = self.found().get(&id) else {
+        let Some(found) = self.discovered().get(&id) else {
             return Ok(());
         };
         let described = found.record.iter().flat_map(|it| &it.history.described_locks);
@@ -222,11 +222,11 @@ impl State {
             .filter_map(|it| Some(it.lock?.until_ms));
         match described.map(|span| span.until_ms).chain(backed_up).max() {
             Some(until_ms) if until_ms > time_ms => {
-                let words = format!(
+                let message = format!(
                     "a snapshot of volume {id} is locked until {}: use `cairn volume adopt`",
                     utc(until_ms)
                 );
-                Err(Refusal::new(Code::SnapshotLocked, words))
+                Err(Refusal::new(Code::SnapshotLocked, message))
             }
             _ => Ok(()),
         }
@@ -237,9 +237,9 @@ pub(in crate::state) fn check_lock_length(length_ms: u64) -> Result<(), Refusal>
     if (1..=LOCK_MS_MAX).contains(&length_ms) {
         return Ok(());
     }
-    let words = format!(
+    let message = format!(
         "give a lock a time above zero, and of at most {}d",
         LOCK_MS_MAX / 86_400_000
     );
-    Err(Refusal::new(Code::InvalidArgument, words))
+    Err(Refusal::new(Code::InvalidArgument, message))
 }

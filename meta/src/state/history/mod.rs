@@ -2,9 +2,9 @@
 //! Invariants:
 //!
 //! 1. Each layer number is allocated only once (rule V11).
-//! 2. The snapshots that are not bookmarks (`Kind::Mark`) are exactly the kept views of the table, excluding the head.
+//! 2. The snapshots that are not bookmarks (`SnapshotKind::Bookmark`) are exactly the kept views of the table, excluding the head.
 //! 3. A snapshot lists its clones, and is not deleted while it has any.
-//! 4. Each change of the table clears `told` and raises the descriptor's revision. So a holder that has missed a task
+//! 4. Each change of the table clears `table_applied` and raises the descriptor's revision. So a holder that has missed a task
 //!    learns of the change in the response to its next report.
 //! 5. A command that takes a list computes all new records before it stores any, so that it is atomic.
 
@@ -26,7 +26,7 @@ use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Ve
 use cairn_proto::signed::{OriginUse, TableProof};
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;
-use cairn_proto::views::{Kept, TableError, ViewTable};
+use cairn_proto::views::{TableError, ViewTable, Visibility};
 pub use changes::Changes;
 pub use clones::{CloneHead, CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};
@@ -34,11 +34,11 @@ pub use import::{Import, ImportStep, UndoImport};
 pub(super) use locks::check_lock_length;
 pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan};
 pub use public::PublishSnapshot;
-pub use rollback::{EvictGuests, LastRollback, RollBack, Target};
-pub use take::{Closed, ConfirmSnapshots, CreateSnapshots, Details, EndAttempt, NewSnapshot, NumberLayers};
+pub use rollback::{EvictGuests, LastRollback, RollBack, RollbackTarget};
+pub use take::{ClosedHead, ConfirmSnapshots, CreateSnapshots, EndAttempt, NewSnapshot, NumberLayers, SnapshotOptions};
 
 use super::codec::{numbered, record};
-use super::command::Selector;
+use super::command::VolumeRef;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
@@ -58,7 +58,7 @@ record! {
         pub last_number: Layer,
         /// Whether every in-sync replica has the current `table`, is synced through each snapshot's cut, and has no
         /// pages of deleted views left to remove.
-        pub told: bool,
+        pub table_applied: bool,
         /// The volume's snapshots and bookmarks, by layer.
         pub snapshots: BTreeMap<Layer, Snapshot>,
         /// Summary of the snapshots' locks. Set only in a volume descriptor, which is too small to hold `snapshots`.
@@ -92,13 +92,13 @@ record! {
 
 numbered! {
     /// Lifecycle state of a snapshot record: live, hidden, or reduced to a bookmark.
-    pub enum Kind {
+    pub enum SnapshotKind {
         /// A live snapshot, with its name and data.
-        Kept = 1,
+        Live = 1,
         /// A deleted snapshot whose data is kept until its last clone is gone. Its name can be reused.
         Hidden = 2,
         /// A bookmark: only the name and cut of a deleted snapshot, kept for listing changed blocks.
-        Mark = 3,
+        Bookmark = 3,
     }
 }
 
@@ -108,11 +108,11 @@ record! {
         /// Snapshot name, unique among the volume's snapshots and bookmarks that are not hidden.
         pub name: String,
         /// Whether the snapshot is live, hidden, or only a bookmark.
-        pub kind: Kind,
+        pub kind: SnapshotKind,
         /// Id of the request that created the snapshot.
         pub request: RequestId,
         /// Whether the request that created this snapshot covered several volumes.
-        pub is_of_several: bool,
+        pub is_multi_volume: bool,
         /// Whether the guest's file systems were frozen when the snapshot was cut.
         pub is_frozen: bool,
         /// Reason why the guest's file systems were not frozen, if a freeze was requested.
@@ -154,9 +154,9 @@ impl Snapshot {
     pub(super) fn new(name: String, view: Layer, cut: Version, size_bytes: u64, taken_ms: u64) -> Snapshot {
         Snapshot {
             name,
-            kind: Kind::Kept,
+            kind: SnapshotKind::Live,
             request: RequestId::default(),
-            is_of_several: false,
+            is_multi_volume: false,
             is_frozen: false,
             freeze_failure: None,
             view: Some(view),
@@ -191,13 +191,13 @@ impl Snapshot {
 
     /// Returns whether the snapshot has data that its devices have not yet confirmed as frozen.
     pub fn is_unconfirmed(&self) -> bool {
-        !self.confirmed && self.kind != Kind::Mark
+        !self.confirmed && self.kind != SnapshotKind::Bookmark
     }
 
     /// Returns the id of the request that created this snapshot, if a caller (not the leader) took it and it has not
     /// been deleted.
     pub(crate) fn open_request(&self) -> Option<RequestId> {
-        (self.kind == Kind::Kept && !self.creator.is_empty()).then_some(self.request)
+        (self.kind == SnapshotKind::Live && !self.creator.is_empty()).then_some(self.request)
     }
 
     /// Returns whether the snapshot has clones, or may have clones that a metadata recovery missed.
@@ -210,13 +210,13 @@ impl History {
     /// Finds the snapshot or bookmark called `name`, ignoring hidden snapshots.
     pub fn named(&self, name: &str) -> Option<(Layer, &Snapshot)> {
         let mut all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));
-        all.find(|(_, snapshot)| snapshot.name == name && snapshot.kind != Kind::Hidden)
+        all.find(|(_, snapshot)| snapshot.name == name && snapshot.kind != SnapshotKind::Hidden)
     }
 
     /// Returns whether the devices may not have fully applied the current view table. Only a holder can bring them up
     /// to date.
-    pub fn is_untold(&self) -> bool {
-        !self.told && !self.table.is_first()
+    pub fn is_table_pending(&self) -> bool {
+        !self.table_applied && !self.table.is_first()
     }
 
     /// Returns `name` if no snapshot uses it, and otherwise the first unused of `NAME-2`, `NAME-3` and so on.
@@ -227,8 +227,8 @@ impl History {
             .expect("there are more suffixes than snapshots")
     }
 
-    pub(super) fn granted(&mut self, generation: Generation, is_repair_worker: bool) {
-        (self.told, self.evicted) = (false, None);
+    pub(super) fn record_grant(&mut self, generation: Generation, is_repair_worker: bool) {
+        (self.table_applied, self.evicted) = (false, None);
         self.changes.begin(generation, is_repair_worker);
         if !is_repair_worker {
             self.guest_generation = generation;
@@ -236,9 +236,9 @@ impl History {
     }
 
     fn next_number(&self) -> Result<Layer, Refusal> {
-        let words = "the volume has used up its layer numbers: export it, and import it as a new one";
+        let message = "the volume has used up its layer numbers: export it, and import it as a new one";
         let next = Some(Layer(self.last_number.0.saturating_add(1))).filter(|next| *next != Layer::HEAD);
-        next.ok_or_else(|| Refusal::new(Code::TooMany, words))
+        next.ok_or_else(|| Refusal::new(Code::TooMany, message))
     }
 }
 
@@ -249,7 +249,7 @@ impl Volume {
             table: self.history.table.clone(),
             last_number: self.history.last_number,
             extent_bytes: self.extent_bytes(),
-            is_untold: self.history.is_untold(),
+            needs_distribution: self.history.is_table_pending(),
             rewritten: self.history.rewritten,
             proof: Box::new(TableProof {
                 last_number: self.history.last_number,
@@ -295,7 +295,7 @@ impl Volume {
     /// `snapshot-not-found`.
     pub fn snapshot(&self, layer: Layer) -> Result<&Snapshot, Refusal> {
         match self.history.snapshots.get(&layer) {
-            Some(snapshot) if snapshot.kind == Kind::Kept => Ok(snapshot),
+            Some(snapshot) if snapshot.kind == SnapshotKind::Live => Ok(snapshot),
             Some(gone) => Err(self.no_snapshot(&format!("`{}` any more", gone.name))),
             None => Err(self.no_snapshot(&format!("with layer {layer}"))),
         }
@@ -320,7 +320,7 @@ impl Volume {
         }
         self.layer = table.head();
         self.history.last_number = self.history.last_number.max(table.head());
-        (self.history.table, self.history.told) = (table, false);
+        (self.history.table, self.history.table_applied) = (table, false);
         self.revise();
     }
 
@@ -330,11 +330,11 @@ impl Volume {
         if self.holder.is_some() && self.generation == generation {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "generation {generation} of volume `{}` has ended: attach the volume anew",
             self.name
         );
-        Err(Refusal::new(Code::StaleGeneration, words))
+        Err(Refusal::new(Code::StaleGeneration, message))
     }
 
     fn not_at_rest(&self) -> Refusal {
@@ -350,13 +350,13 @@ impl Volume {
 
 impl State {
     /// Returns the volume mutably, after checking that it is still held under the generation `grant`.
-    fn held_mut(&mut self, selector: &Selector, grant: Generation) -> Result<(VolumeId, &mut Volume), Refusal> {
+    fn held_mut(&mut self, selector: &VolumeRef, grant: Generation) -> Result<(VolumeId, &mut Volume), Refusal> {
         self.find_for_holder(selector, grant)?.1.check_held_under(grant)?;
         self.find_mut(selector)
     }
 
-    fn note_of(&mut self, id: VolumeId, time_ms: u64, kind: EventKind, message: String) {
-        self.note(Event::new(time_ms, kind, message).of_volume(id, &self.volumes[&id].name));
+    fn log_volume_event(&mut self, id: VolumeId, time_ms: u64, kind: EventKind, message: String) {
+        self.log_event(Event::new(time_ms, kind, message).of_volume(id, &self.volumes[&id].name));
     }
 
     fn outcome_of(&self, id: VolumeId) -> Outcome {
@@ -374,8 +374,10 @@ impl State {
         let views = table
             .views()
             .iter()
-            .filter(|view| view.kept != Kept::No && view.layer != table.head());
-        let with_data = snapshots.iter().filter(|(_, snapshot)| snapshot.kind != Kind::Mark);
+            .filter(|view| view.visibility != Visibility::Hidden && view.layer != table.head());
+        let with_data = snapshots
+            .iter()
+            .filter(|(_, snapshot)| snapshot.kind != SnapshotKind::Bookmark);
         let is_equal = views
             .map(|view| (view.layer, view.cut))
             .eq(with_data.map(|(layer, it)| (*layer, it.cut)));

@@ -8,7 +8,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 
 use crate::limits::PUBLIC_SNAPSHOTS_MAX;
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -65,18 +65,18 @@ impl State {
         let mut snapshot = volume.snapshot(layer)?.clone();
         let name = &volume.name;
         if public && !self.is_origin_public(volume) {
-            let words = format!(
+            let text = format!(
                 "volume `{name}` is a clone of a private snapshot, which all could read then: run \
                  `cairn volume flatten {name}` first"
             );
-            return Err(Refusal::new(Code::PrivateOrigin, words));
+            return Err(Refusal::new(Code::PrivateOrigin, text));
         }
         if snapshot.public == public {
             return Ok(Outcome::Done);
         }
         if public && self.lookup().public_snapshots >= PUBLIC_SNAPSHOTS_MAX {
-            let words = format!("a cluster has at most {PUBLIC_SNAPSHOTS_MAX} public snapshots: make some private");
-            return Err(Refusal::new(Code::TooMany, words));
+            let text = format!("a cluster has at most {PUBLIC_SNAPSHOTS_MAX} public snapshots: make some private");
+            return Err(Refusal::new(Code::TooMany, text));
         }
         snapshot.public = public;
         let message = format!(
@@ -84,12 +84,12 @@ impl State {
             snapshot.name,
             if public { "public" } else { "private" }
         );
-        self.find_mut(&Selector::Id(id))?
+        self.find_mut(&VolumeRef::Id(id))?
             .1
             .history
             .snapshots
             .insert(layer, snapshot);
-        self.note_of(id, time_ms, EventKind::SnapshotSet, message);
+        self.log_volume_event(id, time_ms, EventKind::SnapshotSet, message);
         Ok(Outcome::Done)
     }
 }

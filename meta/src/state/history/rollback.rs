@@ -4,10 +4,10 @@
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, Version, VolumeId};
 
-use super::{Closed, RequestId, Snapshot, check_distinct, utc_stamp};
+use super::{ClosedHead, RequestId, Snapshot, check_distinct, utc_stamp};
 use crate::limits::UNDONE_KEPT_MS;
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
@@ -18,7 +18,7 @@ const TAKER: &str = "`cairn snapshot rollback`";
 record! {
     /// One volume of a rollback request, with the snapshot to return to.
     #[derive(Copy)]
-    pub struct Target {
+    pub struct RollbackTarget {
         /// The volume to roll back.
         pub volume: VolumeId,
         /// Layer of the snapshot to roll back to.
@@ -37,7 +37,7 @@ record! {
         /// Request id, used to recognise retries.
         pub id: RequestId,
         /// The volumes and their target snapshots, at most one entry per volume.
-        pub targets: Vec<Target>,
+        pub targets: Vec<RollbackTarget>,
         /// Whether to take the volumes away from guests that still use them.
         pub force: bool,
         /// Whether to keep each volume's contents from before the rollback as a snapshot, for one day.
@@ -86,7 +86,7 @@ impl State {
     pub(crate) fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
         check_distinct(command.targets.iter().map(|target| target.volume))?;
         for target in &command.targets {
-            let (_, volume) = self.find_live(&Selector::Id(target.volume))?;
+            let (_, volume) = self.find_live(&VolumeRef::Id(target.volume))?;
             let history = &volume.history;
             volume.check_no_import(None)?;
             volume.snapshot(target.snapshot)?;
@@ -97,11 +97,11 @@ impl State {
             // 3. The request arrives and undoes that work too.
             let is_overtaken = history.rollback.as_ref().is_some_and(|last| last.head > target.head);
             if history.guest_generation > target.generation || is_overtaken {
-                let words = format!(
+                let message = format!(
                     "volume `{}` was attached or rolled back since this request: look at it, and ask again",
                     volume.name
                 );
-                return Err(Refusal::new(Code::StaleGeneration, words));
+                return Err(Refusal::new(Code::StaleGeneration, message));
             }
             if !command.force {
                 volume.check_unused(", or take the disk from it with --force")?;
@@ -130,7 +130,7 @@ impl State {
             if volume.is_held_for_guest() && !volume.is_evicted() {
                 volume.evict(TAKER, time_ms);
                 let message = format!("a forced rollback takes volume `{}` from its guest", volume.name);
-                self.note_of(target.volume, time_ms, EventKind::TakenOver, message);
+                self.log_volume_event(target.volume, time_ms, EventKind::TakenOver, message);
             }
         }
         Ok(Outcome::Done)
@@ -163,7 +163,7 @@ impl State {
                 message += &format!("; snapshot `{name}` has the undone state");
                 let undone = Snapshot {
                     request: command.id,
-                    is_of_several: command.targets.len() > 1,
+                    is_multi_volume: command.targets.len() > 1,
                     expires_ms: Some(time_ms.saturating_add(UNDONE_KEPT_MS)),
                     creator: by.to_string(),
                     ..Snapshot::new(name, volume.layer, closed.cut, closed.size_bytes, time_ms)
@@ -178,7 +178,7 @@ impl State {
         for (id, volume, message) in changed {
             self.volumes.insert(id, volume);
             self.reindex_volume(id);
-            self.note_of(id, time_ms, EventKind::RolledBack, message);
+            self.log_volume_event(id, time_ms, EventKind::RolledBack, message);
         }
         Ok(Outcome::Done)
     }
@@ -204,7 +204,7 @@ impl Volume {
             && self.history.snapshots[&snapshot].size_bytes == self.size_bytes
     }
 
-    fn open_head(&mut self, snapshot: Layer, closed: Closed, command: &RollBack) -> Result<(), Refusal> {
+    fn open_head(&mut self, snapshot: Layer, closed: ClosedHead, command: &RollBack) -> Result<(), Refusal> {
         let undone = self.layer;
         self.set_table(self.history.table.roll_back(snapshot, closed.number, closed.cut)?);
         if !command.keep_undone {

@@ -6,16 +6,16 @@ use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, Generation, Layer, Version, VolumeId};
 use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
 
-use super::{Kind, RequestId, Snapshot, check_distinct};
+use super::{RequestId, Snapshot, SnapshotKind, check_distinct};
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHOTS_MAX};
+use crate::state::backups::JobSpec;
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
-use crate::state::offsite::Order;
 use crate::state::principals::check_name;
-use crate::state::tenants::Tally;
+use crate::state::tenants::QuotaUsage;
 use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
 
@@ -33,7 +33,7 @@ record! {
     /// (rule V17).
     pub struct EndAttempt {
         /// The volume that the snapshot attempt was for.
-        pub volume: Selector,
+        pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
         /// Layer number that was allocated for the attempt.
@@ -44,7 +44,7 @@ record! {
 record! {
     /// Options shared by all snapshots of one request.
     #[derive(Default)]
-    pub struct Details {
+    pub struct SnapshotOptions {
         /// Request id, used to recognise retries.
         pub id: RequestId,
         /// Key-value labels for the snapshots, for use by external tools.
@@ -60,14 +60,14 @@ record! {
         /// The volumes whose file systems could not be frozen, each with the reason. Filled in at commit time.
         pub unfrozen: BTreeMap<VolumeId, String>,
         /// The backup job to queue for each snapshot, if the snapshots are taken for backups.
-        pub job: Option<Box<Order>>,
+        pub job: Option<Box<JobSpec>>,
     }
 }
 
 record! {
     /// The point at which a volume's writable head was closed for a snapshot or rollback.
     #[derive(Copy)]
-    pub struct Closed {
+    pub struct ClosedHead {
         /// Layer number of the new head.
         pub number: Layer,
         /// Write version at which the old head was closed.
@@ -89,7 +89,7 @@ record! {
         /// The volume's head layer when the snapshot attempt began.
         pub head: Layer,
         /// The holder's report of where it closed the head. `None` for a volume at rest, which has no holder.
-        pub closed: Option<Closed>,
+        pub closed: Option<ClosedHead>,
     }
 }
 
@@ -99,7 +99,7 @@ record! {
         /// The snapshots to commit, at most one per volume.
         pub snapshots: Vec<NewSnapshot>,
         /// Options shared by all the snapshots.
-        pub details: Details,
+        pub details: SnapshotOptions,
     }
 }
 
@@ -131,7 +131,7 @@ impl State {
         for (id, generation) in &command.volumes {
             numbers.insert(
                 *id,
-                self.held_mut(&Selector::Id(*id), *generation)?
+                self.held_mut(&VolumeRef::Id(*id), *generation)?
                     .1
                     .history
                     .next_number()?,
@@ -152,23 +152,27 @@ impl State {
     }
 
     /// Returns whether the request in `details` has already created the snapshots in `names`, so that this is a retry.
-    pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], details: &Details) -> bool {
+    pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], details: &SnapshotOptions) -> bool {
         let request = details.id;
         // A finished job may already have deleted its snapshot, so check the jobs too.
-        let mut jobs = self.offsite.open.values().chain(self.offsite.ended.values());
+        let mut jobs = self.backups.open.values().chain(self.backups.ended.values());
         if details.job.is_some() && jobs.any(|job| job.request == request) {
             return true;
         }
         let exists = |(id, name): &(VolumeId, String)| {
             let found = self.volumes.get(id).and_then(|volume| volume.history.named(name));
-            found.is_some_and(|(_, snapshot)| snapshot.request == request && snapshot.kind == Kind::Kept)
+            found.is_some_and(|(_, snapshot)| snapshot.request == request && snapshot.kind == SnapshotKind::Live)
         };
         !names.is_empty() && names.iter().all(exists)
     }
 
     /// Checks all preconditions of a snapshot request that do not depend on holders, so that no holder closes its head
     /// for a request that will fail.
-    pub(crate) fn check_snapshots(&self, names: &[(VolumeId, String)], details: &Details) -> Result<(), Refusal> {
+    pub(crate) fn check_snapshots(
+        &self,
+        names: &[(VolumeId, String)],
+        details: &SnapshotOptions,
+    ) -> Result<(), Refusal> {
         check_distinct(names.iter().map(|(id, _)| *id))?;
         check_labels(&details.labels)?;
         if details
@@ -178,24 +182,24 @@ impl State {
             .sum::<usize>()
             > SNAPSHOT_LABEL_BYTES_MAX
         {
-            let words = format!("the labels of a snapshot have at most {SNAPSHOT_LABEL_BYTES_MAX} bytes in all");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            let message = format!("the labels of a snapshot have at most {SNAPSHOT_LABEL_BYTES_MAX} bytes in all");
+            return Err(Refusal::new(Code::InvalidArgument, message));
         }
         for (id, name) in names {
             check_name(name, "snapshot", VOLUME_NAME_BYTES_MAX)?;
-            let (_, volume) = self.find_live(&Selector::Id(*id))?;
+            let (_, volume) = self.find_live(&VolumeRef::Id(*id))?;
             volume.check_no_import(None)?;
             if let Some((_, other)) = volume.history.named(name) {
-                let what = if other.kind == Kind::Mark {
+                let what = if other.kind == SnapshotKind::Bookmark {
                     "bookmark"
                 } else {
                     "snapshot"
                 };
-                let words = format!(
+                let message = format!(
                     "there is a {what} `{}@{name}` already: choose another name, or delete that one first",
                     volume.name
                 );
-                return Err(Refusal::new(Code::NameTaken, words));
+                return Err(Refusal::new(Code::NameTaken, message));
             }
             volume.check_snapshot_count()?;
             volume
@@ -207,7 +211,7 @@ impl State {
         }
         if let Some(order) = &details.job {
             let volumes = Vec::from_iter(names.iter().map(|(id, _)| self.volumes[id].name.as_str()));
-            self.check_order(order, &volumes)?;
+            self.check_job_spec(order, &volumes)?;
         }
         self.check_snapshot_count(names.iter().map(|(id, _)| *id))
     }
@@ -215,9 +219,9 @@ impl State {
     /// Checks that one more snapshot of each volume in `ids` stays within the tenant quotas and the cluster limit.
     pub(super) fn check_snapshot_count(&self, ids: impl ExactSizeIterator<Item = VolumeId>) -> Result<(), Refusal> {
         let more = ids.len();
-        let mut asked = BTreeMap::<&str, Tally>::new();
-        ids.for_each(|id| asked.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
-        asked
+        let mut requested = BTreeMap::<&str, QuotaUsage>::new();
+        ids.for_each(|id| requested.entry(&self.volumes[&id].tenant).or_default().snapshots += 1);
+        requested
             .into_iter()
             .try_for_each(|(tenant, more)| self.check_quotas(tenant, more))?;
         let count = self.lookup().snapshots;
@@ -240,12 +244,12 @@ impl State {
         let Some(full) = self.groups_of(id).flat_map(|(_, group)| &group.in_sync).find(is_full) else {
             return Ok(());
         };
-        let words = format!(
+        let message = format!(
             "{} has a replica of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
-            self.device_message(full),
+            self.describe_device(full),
             self.volumes[&id].name
         );
-        Err(Refusal::new(Code::NoSpace, words))
+        Err(Refusal::new(Code::NoSpace, message))
     }
 
     pub(in crate::state) fn create_snapshots(
@@ -263,7 +267,7 @@ impl State {
         let mut changed = Vec::new();
         for new in snapshots {
             let mut volume = self.volumes[&new.volume].clone();
-            let Closed {
+            let ClosedHead {
                 number,
                 cut,
                 size_bytes,
@@ -274,7 +278,7 @@ impl State {
             let snapshot = Snapshot {
                 changes: Some(volume.history.changes.count),
                 request: details.id,
-                is_of_several: snapshots.len() > 1,
+                is_multi_volume: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
                 lock: details.lock_ms.map(|ms| self.new_lock(time_ms, ms)),
                 schedule: details.schedule.clone(),
@@ -287,7 +291,7 @@ impl State {
             volume.history.snapshots.insert(volume.layer, snapshot);
             volume.set_table(volume.history.table.snapshot(number, cut)?);
             if details.lock_ms.is_some() {
-                volume.revise_at_once();
+                volume.revise_urgently();
             }
             changed.push((new.volume, volume));
         }
@@ -300,7 +304,7 @@ impl State {
                 None => String::new(),
             };
             let message = format!("snapshot `{}@{name}` was taken{how}", self.volumes[&id].name);
-            self.note_of(id, time_ms, EventKind::SnapshotTaken, message);
+            self.log_volume_event(id, time_ms, EventKind::SnapshotTaken, message);
         }
         if let Some(order) = &details.job {
             self.queue_for_snapshots(time_ms, by, details.id, order, taken);
@@ -314,11 +318,11 @@ impl Volume {
         if self.history.snapshots.len() < SNAPSHOTS_PER_VOLUME_MAX {
             return Ok(());
         }
-        let words = format!(
+        let message = format!(
             "volume `{}` has {SNAPSHOTS_PER_VOLUME_MAX} snapshots and bookmarks, which is the limit: delete some first",
             self.name
         );
-        Err(Refusal::new(Code::TooMany, words))
+        Err(Refusal::new(Code::TooMany, message))
     }
 
     /// Closes the head of a volume without a holder, with a cut after all writes of its last generation.
@@ -329,18 +333,18 @@ impl Volume {
     /// 2. The snapshot is committed, and a reader finds w on a.
     /// 3. A repair worker reaches only b and c, and ejects a.
     /// 4. The snapshot has lost w.
-    pub(super) fn closed_at_rest(&self) -> Result<Closed, Refusal> {
+    pub(super) fn closed_at_rest(&self) -> Result<ClosedHead, Refusal> {
         if !self.is_at_rest() {
             return Err(self.not_at_rest());
         }
-        Ok(Closed {
+        Ok(ClosedHead {
             number: self.history.next_number()?,
             cut: Version::end_of(self.generation),
             size_bytes: self.size_bytes,
         })
     }
 
-    fn closed(&self, new: &NewSnapshot) -> Result<Closed, Refusal> {
+    fn closed(&self, new: &NewSnapshot) -> Result<ClosedHead, Refusal> {
         let closed = match new.closed {
             Some(closed) => closed,
             // The head must be unchanged since the attempt began. Otherwise:
@@ -349,28 +353,28 @@ impl Volume {
             // 2. This volume is rolled back.
             // 3. The snapshots show a combination that never existed at one instant.
             None if new.head != self.layer => {
-                let words = format!("volume `{}` has changed during the snapshot: try again", self.name);
-                return Err(Refusal::new(Code::StaleNumber, words));
+                let message = format!("volume `{}` has changed during the snapshot: try again", self.name);
+                return Err(Refusal::new(Code::StaleNumber, message));
             }
             None if new.generation == self.generation => return self.closed_at_rest(),
             None => return Err(self.not_at_rest()),
         };
         self.check_held_under(new.generation)?;
         if closed.number != self.history.last_number {
-            let words = format!(
+            let message = format!(
                 "attempt {} at a snapshot of `{}` has ended: try again",
                 closed.number, self.name
             );
-            return Err(Refusal::new(Code::StaleNumber, words));
+            return Err(Refusal::new(Code::StaleNumber, message));
         }
         check_size(closed.size_bytes)?;
         // With a cut in a later generation, the next holder would write into the snapshot.
         if closed.cut.generation() != self.generation || closed.size_bytes > self.size_bytes {
-            let words = format!(
+            let message = format!(
                 "the client of `{}` names an impossible cut or size: see its log",
                 self.name
             );
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            return Err(Refusal::new(Code::InvalidArgument, message));
         }
         Ok(closed)
     }

@@ -61,7 +61,7 @@ impl Fixture {
             })
             .unwrap();
             let number = self.0.volumes[&volume].history.last_number;
-            Closed {
+            ClosedHead {
                 number,
                 cut: Version::new(generation, Seq::new(number.0.into()).unwrap()),
                 size_bytes,
@@ -75,7 +75,7 @@ impl Fixture {
                 head: self.0.volumes[&volume].layer,
                 closed,
             }],
-            details: Details {
+            details: SnapshotOptions {
                 id: self.new_request(),
                 ..Default::default()
             },
@@ -98,7 +98,7 @@ impl Fixture {
         } = self.0.volumes[&id];
         let told = replicas_equal.then(|| history.table.revision());
         self.apply(Detach {
-            volume: Selector::Id(id),
+            volume: VolumeRef::Id(id),
             generation,
             replicas_equal,
             revision,
@@ -116,7 +116,7 @@ impl Fixture {
         } = self.0.volumes[&V];
         RollBack {
             id: self.new_request(),
-            targets: vec![Target {
+            targets: vec![RollbackTarget {
                 volume: V,
                 snapshot,
                 generation,
@@ -200,7 +200,7 @@ fn a_list_is_taken_as_a_whole_and_within_the_limits() {
         let command = fixture.ready(id, name);
         assert_eq!(fixture.refused(command), code);
     }
-    assert!(fixture.0.descriptor(V, &cairn_trust::draw_key()).is_some());
+    assert!(fixture.0.descriptor(V, &cairn_trust::generate_key()).is_some());
     assert_eq!(State::decode(&fixture.0.encode()), Ok(fixture.0));
 }
 
@@ -281,7 +281,10 @@ fn an_origin_stays_until_its_last_clone_is_flattened_or_purged() {
         fixture.apply(clone(V, golden, name)).unwrap();
     }
     fixture.apply(trash("x", false)).unwrap();
-    assert_eq!(fixture.history().table.view(golden).unwrap().kept, Kept::WithClones);
+    assert_eq!(
+        fixture.history().table.view(golden).unwrap().visibility,
+        Visibility::WithClones
+    );
     assert!(
         fixture
             .apply(delete(golden))
@@ -309,7 +312,7 @@ fn an_origin_stays_until_its_last_clone_is_flattened_or_purged() {
     assert_eq!(fixture.refused(trash("v", true)), Code::HasClones);
     fixture
         .apply(DeleteVolume {
-            volume: Selector::Id(VolumeId(3)),
+            volume: VolumeRef::Id(VolumeId(3)),
             force: false,
         })
         .unwrap();
@@ -381,5 +384,8 @@ fn clones_of_a_volume_share_one_hidden_snapshot_until_a_guest_may_have_written()
         .snapshots
         .values()
         .map(|it| (it.kind, it.clones.len()));
-    assert_eq!(Vec::from_iter(left), [(Kind::Hidden, 3), (Kind::Hidden, 1)]);
+    assert_eq!(
+        Vec::from_iter(left),
+        [(SnapshotKind::Hidden, 3), (SnapshotKind::Hidden, 1)]
+    );
 }

@@ -93,7 +93,7 @@ impl fmt::Display for Obstacles {
 
 /// The requirements that a volume places on its devices: spread, storage medium and node labels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Rule<'a> {
+pub(crate) struct PlacementRule<'a> {
     pub(crate) spread: Spread,
     /// Required storage medium; `None` allows any.
     pub(crate) medium: Option<Medium>,
@@ -102,18 +102,18 @@ pub(crate) struct Rule<'a> {
     labels: &'a BTreeMap<String, String>,
 }
 
-impl<'a> Rule<'a> {
+impl<'a> PlacementRule<'a> {
     /// Returns the placement rule of the existing volume `id`.
-    pub(crate) fn of(state: &'a State, id: VolumeId) -> Rule<'a> {
-        Rule::on(state, &state.volumes[&id], state.medium_of(id))
+    pub(crate) fn of(state: &'a State, id: VolumeId) -> PlacementRule<'a> {
+        PlacementRule::on(state, &state.volumes[&id], state.medium_of(id))
     }
 
     /// Returns the placement rule of `volume`, using `medium` unless its profile specifies one. Falls back to the
     /// volume's own spread if it has no profile, or a metadata recovery has lost it.
-    pub(super) fn on(state: &'a State, volume: &Volume, medium: Option<Medium>) -> Rule<'a> {
+    pub(super) fn on(state: &'a State, volume: &Volume, medium: Option<Medium>) -> PlacementRule<'a> {
         match state.settings.profiles.get(&volume.profile) {
-            Some(profile) => Rule::of_profile(profile, medium),
-            None => Rule {
+            Some(profile) => PlacementRule::of_profile(profile, medium),
+            None => PlacementRule {
                 spread: volume.spread,
                 medium,
                 is_strict: false,
@@ -122,8 +122,8 @@ impl<'a> Rule<'a> {
         }
     }
 
-    pub(crate) fn of_profile(profile: &'a Profile, medium: Option<Medium>) -> Rule<'a> {
-        Rule {
+    pub(crate) fn of_profile(profile: &'a Profile, medium: Option<Medium>) -> PlacementRule<'a> {
+        PlacementRule {
             spread: profile.spread,
             medium: profile.medium.or(medium),
             is_strict: profile.medium.is_some(),
@@ -147,15 +147,15 @@ impl<'a> Rule<'a> {
 
     /// Checks that the device may get a new replica, provided that it is up and has free space. Returns its location.
     pub(crate) fn admit<'s>(&self, state: &'s State, id: &DeviceId, device: &Device) -> Result<Site<'s>, Obstacle> {
-        Obstacle::Unusable.when(!device.is_in_use() || device.forgot)?;
+        Obstacle::Unusable.when(!device.is_in_use() || device.lost_writes)?;
         let node = self.fit(state, device)?;
-        Obstacle::Draining.when(device.life.draining.is_some() || node.draining.is_some())?;
+        Obstacle::Draining.when(device.attributes.draining.is_some() || node.draining.is_some())?;
         Obstacle::NoWeight.when(device.weight() == 0)?;
         Ok(Site::of_device(id, device, node))
     }
 }
 
-impl fmt::Display for Rule<'_> {
+impl fmt::Display for PlacementRule<'_> {
     /// Formats the rule like "usable devices on distinct racks, of medium ssd, with the label tier=gold".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "usable devices on distinct {}s", self.spread.as_str())?;

@@ -4,44 +4,44 @@ use std::collections::BTreeMap;
 
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 
-use super::{Obstacle, Obstacles, Rule, Site, devices_from_random, load};
+use super::{Obstacle, Obstacles, PlacementRule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
 use crate::state::model::{Device, DeviceState, Group, State};
 use crate::state::space::{Fullness, percent};
 
 /// Finds devices that can replace members of groups. A search visits only as many devices as it needs.
-pub(crate) struct Spares<'a> {
+pub(crate) struct SpareSelector<'a> {
     state: &'a State,
     is_down: Box<dyn Fn(&DeviceId) -> bool + 'a>,
     reported_bytes: Box<dyn Fn(GroupId) -> Option<u64> + 'a>,
     /// Bytes headed for each device. The device's `used_bytes` may not include any of them yet.
-    incoming: BTreeMap<DeviceId, Incoming>,
+    incoming: BTreeMap<DeviceId, IncomingBytes>,
     /// Cache of failed searches: for each (rule, excluded failure domains, fill limit), the smallest replica size for
     /// which no device had space.
-    hopeless: BTreeMap<(Rule<'a>, Vec<Site<'a>>, u64), u64>,
+    failed_searches: BTreeMap<(PlacementRule<'a>, Vec<Site<'a>>, u64), u64>,
     /// Number of searches so far. Used to start each search at a different device.
     searches: u64,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Incoming {
+struct IncomingBytes {
     /// Bytes of the replicas that are currently being filled on the device.
     filling_bytes: u64,
-    /// Bytes of the replicas that this `Spares` has just assigned to the device.
-    given_bytes: u64,
+    /// Bytes of the replicas that this `SpareSelector` has just assigned to the device.
+    reserved_bytes: u64,
     /// Bytes that the just-assigned replicas would take if their volumes were completely written.
     promised_bytes: u128,
 }
 
 /// An open place in a group: the requirements for the device (spare) that replaces a member.
 pub(crate) struct Vacancy<'a> {
-    rule: Rule<'a>,
+    rule: PlacementRule<'a>,
     /// The in-sync and joining members that remain in the group.
     members: Vec<DeviceId>,
     /// Locations of the remaining members.
     sites: Vec<Site<'a>>,
     /// All devices that the group currently lists, in any role.
-    named: Vec<DeviceId>,
+    listed: Vec<DeviceId>,
     /// The devices whose failure domains the spare must avoid.
     others: Vec<DeviceId>,
     /// The failure domains of the devices in `others`, sorted.
@@ -63,28 +63,28 @@ pub(crate) struct Vacancy<'a> {
     floor_of: Option<VolumeId>,
 }
 
-impl<'a> Spares<'a> {
+impl<'a> SpareSelector<'a> {
     /// Creates a selector that skips devices for which `is_down` is true. `reported_bytes` returns the size of a
     /// group's replicas, if known.
     pub(crate) fn new(
         state: &'a State,
         is_down: impl Fn(&DeviceId) -> bool + 'a,
         reported_bytes: impl Fn(GroupId) -> Option<u64> + 'a,
-    ) -> Spares<'a> {
-        let mut incoming: BTreeMap<DeviceId, Incoming> = BTreeMap::new();
-        for (id, _, group) in state.resolve(state.groups_under_way()) {
+    ) -> SpareSelector<'a> {
+        let mut incoming: BTreeMap<DeviceId, IncomingBytes> = BTreeMap::new();
+        for (id, _, group) in state.resolve(state.groups_in_transition()) {
             for device in &group.rebuilding {
                 let bytes = reported_bytes(id).unwrap_or_else(|| bytes_at_most(state, id, group));
                 let sum = &mut incoming.entry(*device).or_default().filling_bytes;
                 *sum = sum.saturating_add(bytes);
             }
         }
-        Spares {
+        SpareSelector {
             state,
             is_down: Box::new(is_down),
             reported_bytes: Box::new(reported_bytes),
             incoming,
-            hopeless: BTreeMap::new(),
+            failed_searches: BTreeMap::new(),
             searches: 0,
         }
     }
@@ -107,16 +107,17 @@ impl<'a> Spares<'a> {
     }
 
     /// Checks whether device `id` can fill `vacancy`. This function alone defines which devices are eligible.
-    pub(crate) fn judge(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
+    pub(crate) fn check_eligible(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
-        self.judge_unless_member(vacancy, id, &self.state.devices[id])
+        self.check_device_fit(vacancy, id, &self.state.devices[id])
     }
 
-    fn judge_unless_member(&self, vacancy: &Vacancy<'a>, id: &DeviceId, device: &Device) -> Result<(), Obstacle> {
+    fn check_device_fit(&self, vacancy: &Vacancy<'a>, id: &DeviceId, device: &Device) -> Result<(), Obstacle> {
         let state = self.state;
         let site = Site::on(state, device.node, id).ok_or(Obstacle::Unusable)?;
         Obstacle::SameDomain.when(vacancy.taken.contains(&site.domain(vacancy.rule.spread)))?;
-        Obstacle::Unusable.when(device.state != DeviceState::Active || device.forgot || state.keeps_newer_copy(id))?;
+        Obstacle::Unusable
+            .when(device.state != DeviceState::Active || device.lost_writes || state.keeps_newer_copy(id))?;
         if !vacancy.overrules_operator {
             vacancy.rule.admit(state, id, device)?;
             Obstacle::Full.when(device.fullness() >= Fullness::Closed)?;
@@ -132,7 +133,7 @@ impl<'a> Spares<'a> {
         Obstacle::Down.when((self.is_down)(id) || state.is_in_maintenance(id))?;
         let incoming = self.incoming.get(id).copied().unwrap_or_default();
         let more = incoming
-            .given_bytes
+            .reserved_bytes
             .saturating_add(vacancy.share_bytes)
             .max(vacancy.bytes);
         let after = device
@@ -153,7 +154,7 @@ impl<'a> Spares<'a> {
         let mut examples = BTreeMap::new();
         for (id, _) in self.state.devices.iter().filter(|(_, device)| device.is_in_use()) {
             let verdict = self
-                .judge(vacancy, id)
+                .check_eligible(vacancy, id)
                 .and_then(|()| Obstacle::Busy.when(!has_turn(id)));
             examples.extend(verdict.err().map(|obstacle| (obstacle, *id)));
             obstacles.count(verdict);
@@ -169,14 +170,18 @@ impl<'a> Spares<'a> {
     /// refused in an earlier call.
     pub(crate) fn choose(&mut self, vacancy: &Vacancy<'a>, may: impl Fn(&DeviceId) -> bool) -> Option<DeviceId> {
         let found = self.search_once(vacancy, &may);
-        self.give_to_best(vacancy, found)
+        self.reserve_best(vacancy, found)
     }
 
     /// Like [`choose`](Self::choose), but bypasses the cache of failed searches, so it accepts any `may` and any
     /// vacancy.
-    pub(crate) fn choose_anew(&mut self, vacancy: &Vacancy<'a>, may: impl Fn(&DeviceId) -> bool) -> Option<DeviceId> {
+    pub(crate) fn choose_uncached(
+        &mut self,
+        vacancy: &Vacancy<'a>,
+        may: impl Fn(&DeviceId) -> bool,
+    ) -> Option<DeviceId> {
         let found = self.search(vacancy, &may);
-        self.give_to_best(vacancy, found)
+        self.reserve_best(vacancy, found)
     }
 
     /// Returns whether any device can replace the member `lost` of group `id`.
@@ -188,9 +193,9 @@ impl<'a> Spares<'a> {
     }
 
     /// Reserves space on `spare` for the replica of `vacancy`, so that later choices account for it.
-    pub(crate) fn give(&mut self, vacancy: &Vacancy<'a>, spare: DeviceId) {
+    pub(crate) fn reserve(&mut self, vacancy: &Vacancy<'a>, spare: DeviceId) {
         let incoming = self.incoming.entry(spare).or_default();
-        incoming.given_bytes = incoming.given_bytes.saturating_add(vacancy.share_bytes);
+        incoming.reserved_bytes = incoming.reserved_bytes.saturating_add(vacancy.share_bytes);
         incoming.promised_bytes += u128::from(vacancy.promised_bytes);
     }
 
@@ -198,18 +203,22 @@ impl<'a> Spares<'a> {
     pub(crate) fn is_known_set(&self, vacancy: &Vacancy<'a>, spare: &DeviceId) -> bool {
         let mut set = [&vacancy.members[..], &[*spare]].concat();
         set.sort_unstable();
-        self.state.duties(spare).copysets.contains_key(&set)
+        self.state.device_entry(spare).copysets.contains_key(&set)
     }
 
     /// Like `search`, but caches failures. After the loss of a rack, this avoids scanning all devices for every group.
     fn search_once(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         let key = (vacancy.rule, vacancy.taken.clone(), vacancy.level);
-        if self.hopeless.get(&key).is_some_and(|bytes| vacancy.bytes >= *bytes) {
+        if self
+            .failed_searches
+            .get(&key)
+            .is_some_and(|bytes| vacancy.bytes >= *bytes)
+        {
             return Vec::new();
         }
         let found = self.search(vacancy, may);
         if found.is_empty() {
-            self.hopeless.insert(key, vacancy.bytes);
+            self.failed_searches.insert(key, vacancy.bytes);
         }
         found
     }
@@ -219,23 +228,23 @@ impl<'a> Spares<'a> {
     fn search(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         self.searches += 1;
         let state = self.state;
-        let fitting = |(id, device)| (may(id) && self.judge_unless_member(vacancy, id, device).is_ok()).then_some(*id);
+        let fitting = |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device).is_ok()).then_some(*id);
         let all = devices_from_random(state, state.last_event, self.searches);
         let mut found: Vec<DeviceId> = all.filter_map(fitting).take(PLACEMENT_SAMPLE).collect();
         if let Some(member) = vacancy.members.first().filter(|_| found.len() == PLACEMENT_SAMPLE) {
             // The random sample would rarely include the few devices that complete an existing replica set, so add
             // them.
-            let sets = state.duties(member).copysets.keys();
+            let sets = state.device_entry(member).copysets.keys();
             let sets = sets.filter(|set| vacancy.members.iter().all(|member| set.contains(member)));
             found.extend(sets.flatten().filter_map(|id| fitting((id, &state.devices[id]))));
         }
         found
     }
 
-    fn give_to_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
+    fn reserve_best(&mut self, vacancy: &Vacancy<'a>, found: Vec<DeviceId>) -> Option<DeviceId> {
         let best = found.into_iter().filter(|id| vacancy.is_new(id)).min_by_key(|id| {
             let device = &self.state.devices[id];
-            let duties = self.state.duties(id);
+            let duties = self.state.device_entry(id);
             let promised = self.state.promised_bytes(id) + self.incoming.get(id).map_or(0, |it| it.promised_bytes);
             (
                 duties.copysets.len() >= COPYSETS_PER_DEVICE && !self.is_known_set(vacancy, id),
@@ -245,7 +254,7 @@ impl<'a> Spares<'a> {
                 *id,
             )
         })?;
-        self.give(vacancy, best);
+        self.reserve(vacancy, best);
         Some(best)
     }
 }
@@ -267,12 +276,12 @@ impl<'a> Vacancy<'a> {
     fn between(state: &'a State, id: GroupId, without: &Group, lost: DeviceId) -> Vacancy<'a> {
         let volume = &state.volumes[&id.volume];
         let now = &state.groups[&id];
-        let rule = Rule::of(state, id.volume);
+        let rule = PlacementRule::of(state, id.volume);
         let leaves = now.in_sync.contains(&lost) || volume.replicas <= 2;
         let is_gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
         let comes_back = |other: &DeviceId| without.has(other) || !state.devices.get(other).is_some_and(is_gone);
         let counts = |other: &DeviceId| comes_back(other) && !(leaves && *other == lost);
-        let others: Vec<DeviceId> = without.named().copied().filter(counts).collect();
+        let others: Vec<DeviceId> = without.listed_devices().copied().filter(counts).collect();
         let sites = others.iter().filter_map(|other| Site::of(state, other));
         let mut taken: Vec<Site<'a>> = sites.map(|site| site.domain(rule.spread)).collect();
         taken.sort_unstable();
@@ -283,7 +292,7 @@ impl<'a> Vacancy<'a> {
             rule,
             sites: members.iter().filter_map(|id| Site::of(state, id)).collect(),
             members,
-            named: now.named().copied().collect(),
+            listed: now.listed_devices().copied().collect(),
             others,
             taken,
             promised_bytes: volume.group_bytes(id.index),
@@ -331,7 +340,7 @@ impl<'a> Vacancy<'a> {
 
     /// Returns whether the group does not use the disk `spare`, not even in an earlier incarnation that still counts.
     fn is_new(&self, spare: &DeviceId) -> bool {
-        !self.named.contains(spare) && self.others.iter().all(|other| other.uuid != spare.uuid)
+        !self.listed.contains(spare) && self.others.iter().all(|other| other.uuid != spare.uuid)
     }
 }
 

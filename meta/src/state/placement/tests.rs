@@ -30,7 +30,7 @@ fn fill(state: &mut State, count: usize) {
         let command = create(&format!("v{}", state.last_volume), 256 * GIB);
         state.create_volume(0, &command).unwrap();
     }
-    state.follow_changes();
+    state.update_lookup();
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn samples_load_devices_evenly_and_find_a_new_device() {
     fill(&mut fixture.0, 250);
     for id in fixture.0.devices.keys() {
         let groups = fixture.0.groups_on(id).len();
-        let sets = fixture.0.duties(id).copysets.len();
+        let sets = fixture.0.device_entry(id).copysets.len();
         assert!((25..=35).contains(&groups), "{groups} groups, and the mean is 30");
         assert!(sets <= COPYSETS_PER_DEVICE, "{sets} replica sets");
     }
@@ -72,7 +72,7 @@ fn the_only_device_that_fits_is_found_among_many() {
     assert_eq!(fixture.0.groups_on(&device(201)).len(), 10);
     add_node(&mut fixture, "c", 202..203);
     let state = &fixture.0;
-    let mut spares = Spares::new(state, |id| *id == device(201), |_| None);
+    let mut spares = SpareSelector::new(state, |id| *id == device(201), |_| None);
     for id in state.groups.keys() {
         assert_eq!(
             spares.choose(&spares.vacancy(*id, device(201)), |_| true),
@@ -92,7 +92,7 @@ fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     assert!(fixture.0.groups_on(&device(1)).is_empty());
 
     fixture.apply(without("short", &[1, 2])).unwrap();
-    assert_eq!(fixture.0.groups_not_whole().len(), 32);
+    assert_eq!(fixture.0.unhealthy_groups().len(), 32);
     for (_, group) in fixture.0.groups_of(VolumeId(2)) {
         assert_eq!(
             (&group.in_sync[..], group.stale.len()),

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
-use cairn_proto::replication::{GroupConfig, Origin};
+use cairn_proto::replication::{GroupConfig, Provenance};
 
-use super::{Found, NO_NODE, NO_RUN};
+use super::{DiscoveredVolume, NO_NODE, NO_RUN};
 use crate::limits::{RECOVERY_STEP, STALE_MAX};
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
-use crate::state::trash::Trashed;
+use crate::state::trash::TrashRecord;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -54,12 +54,17 @@ impl State {
     /// adopted (M8).
     pub fn missing_devices(&self) -> BTreeSet<DeviceId> {
         let registered = self.devices.keys().copied().filter(|_| self.is_recovering());
-        self.missing_of(self.found().values().flat_map(Found::named).chain(registered))
+        self.missing_of(
+            self.discovered()
+                .values()
+                .flat_map(DiscoveredVolume::listed_devices)
+                .chain(registered),
+        )
     }
 
     fn missing_of(&self, devices: impl Iterator<Item = DeviceId>) -> BTreeSet<DeviceId> {
         devices
-            .filter(|id| self.wants_found(id) && !self.recovery.lost.contains(id) && !self.is_gone(id))
+            .filter(|id| self.awaits_replica_report(id) && !self.recovery.lost.contains(id) && !self.is_gone(id))
             .collect()
     }
 
@@ -69,7 +74,7 @@ impl State {
             Some(device) => matches!(device.state, DeviceState::Replaced | DeviceState::Removed),
             None => self
                 .devices_with(id.uuid)
-                .any(|(other, _)| self.recovery.heard.contains(other)),
+                .any(|(other, _)| self.recovery.reported.contains(other)),
         }
     }
 
@@ -79,22 +84,22 @@ impl State {
         command: &FinishRecovery,
     ) -> Result<Outcome, Refusal> {
         if !self.is_recovering() {
-            let words = "no recovery is under way: `cairn volume adopt` serves a volume that was left out";
-            return Err(Refusal::new(Code::NotRecovering, words));
+            let text = "no recovery is under way: `cairn volume adopt` serves a volume that was left out";
+            return Err(Refusal::new(Code::NotRecovering, text));
         }
         if self.devices.is_empty() && self.recovery.source_ms == 0 {
-            let words = "no device has reported yet: start the nodes, and see that they reach this server";
-            return Err(Refusal::new(Code::NotEnoughDevices, words));
+            let text = "no device has reported yet: start the nodes, and see that they reach this server";
+            return Err(Refusal::new(Code::NotEnoughDevices, text));
         }
         let missing = self.missing_devices();
-        self.check_given_up(&missing, &command.lost)?;
+        self.check_declared_lost(&missing, &command.lost)?;
         for id in &command.accept_loss {
             self.plan(*id, true)?;
         }
-        self.recovery.is_on = false;
-        self.give_up(time_ms, missing);
+        self.recovery.is_active = false;
+        self.declare_lost(time_ms, missing);
 
-        for id in Vec::from_iter(self.found().keys().copied()) {
+        for id in Vec::from_iter(self.discovered().keys().copied()) {
             if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id)) {
                 self.serve(time_ms, id, groups);
             }
@@ -103,9 +108,9 @@ impl State {
             self.link_clones(id);
         }
         let served = self.volumes.len();
-        let left = self.found().len();
+        let left = self.discovered().len();
         let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
-        self.note(Event::new(time_ms, EventKind::RecoveryFinished, message));
+        self.log_event(Event::new(time_ms, EventKind::RecoveryFinished, message));
         Ok(Outcome::Done)
     }
 
@@ -113,15 +118,20 @@ impl State {
         self.check_not_recovering()?;
         let id = command.volume;
         if !self.volumes.contains_key(&id) {
-            let missing = self.missing_of(self.found().get(&id).into_iter().flat_map(Found::named));
-            self.check_given_up(&missing, &command.lost)?;
+            let missing = self.missing_of(
+                self.discovered()
+                    .get(&id)
+                    .into_iter()
+                    .flat_map(DiscoveredVolume::listed_devices),
+            );
+            self.check_declared_lost(&missing, &command.lost)?;
             let groups = self.plan(id, command.accept_loss)?;
-            self.give_up(time_ms, missing);
+            self.declare_lost(time_ms, missing);
             self.serve(time_ms, id, groups);
             self.link_clones(id);
             let name = &self.volumes[&id].name;
             let message = format!("volume `{name}` is served again");
-            self.note(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
+            self.log_event(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
@@ -130,8 +140,8 @@ impl State {
         self.check_not_recovering()?;
         let id = command.volume;
         self.check_is_no_origin(id)?;
-        self.check_found_unlocked(time_ms, id)?;
-        let (name, what) = match (self.recovery.found.remove(&id), self.recovery.newer.remove(&id)) {
+        self.check_discovered_unlocked(time_ms, id)?;
+        let (name, what) = match (self.recovery.discovered.remove(&id), self.recovery.newer.remove(&id)) {
             (Some(found), _) => (found.record.map(|volume| volume.name), "all replicas"),
             (None, Some(_)) => (
                 self.volumes.get(&id).map(|volume| volume.name.clone()),
@@ -145,66 +155,69 @@ impl State {
             EventKind::FoundDiscarded,
             format!("{what} of volume {id} were discarded"),
         );
-        self.note(event.of_volume(id, &name.unwrap_or_default()));
+        self.log_event(event.of_volume(id, &name.unwrap_or_default()));
         Ok(Outcome::Done)
     }
 
-    fn check_given_up(&self, missing: &BTreeSet<DeviceId>, lost: &[DeviceUuid]) -> Result<(), Refusal> {
+    fn check_declared_lost(&self, missing: &BTreeSet<DeviceId>, lost: &[DeviceUuid]) -> Result<(), Refusal> {
         let mut awaited = missing.iter().filter(|id| !lost.contains(&id.uuid));
         let Some(first) = awaited.next() else { return Ok(()) };
         let others = match awaited.count() {
             0 => "has".to_string(),
             count => format!("and {count} more have"),
         };
-        let words = format!(
+        let text = format!(
             "{} {others} not reported: start the node, or switch the device off and say --lost {}",
-            self.device_message(first),
+            self.describe_device(first),
             first.uuid
         );
-        Err(Refusal::new(Code::NotEnoughDevices, words))
+        Err(Refusal::new(Code::NotEnoughDevices, text))
     }
 
     /// Marks `devices` as lost and failed, so that their replicas are rebuilt elsewhere immediately. They may register
     /// again later.
-    fn give_up(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
+    fn declare_lost(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
         for id in devices {
             self.recovery.lost.insert(id);
-            let device = self.devices.get_or_insert_with(id, unheard_device);
-            (device.state, device.trouble) = (DeviceState::Failed, "given up in a recovery".to_string());
-            let message = format!("{} was given up", self.device_message(&id));
-            self.note_device(Event::new(time_ms, EventKind::DeviceFailed, message), id);
+            let device = self.devices.get_or_insert_with(id, placeholder_device);
+            (device.state, device.problem) = (DeviceState::Failed, "given up in a recovery".to_string());
+            let message = format!("{} was given up", self.describe_device(&id));
+            self.log_device_event(Event::new(time_ms, EventKind::DeviceFailed, message), id);
         }
     }
 
     /// Computes the group configurations with which the found volume `id` would be put back into service.
     fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
-        let found = self.found().get(&id).ok_or_else(|| not_listed(id))?;
+        let found = self.discovered().get(&id).ok_or_else(|| not_listed(id))?;
         let known = found
             .record
             .as_ref()
-            .zip(found.configs(&self.recovery.heard, accept_loss));
-        let groups =
-            known.and_then(|(volume, all)| all.into_iter().map(|config| self.raised(volume, config)).collect());
+            .zip(found.configs(&self.recovery.reported, accept_loss));
+        let groups = known.and_then(|(volume, all)| {
+            all.into_iter()
+                .map(|config| self.with_raised_epoch(volume, config))
+                .collect()
+        });
         groups.ok_or_else(|| {
             let way = if accept_loss {
                 "`cairn meta recover discard`"
             } else {
                 "--accept-loss"
             };
-            let words = format!("too few devices show a replica of volume {id}: bring the others back, or use {way}");
-            Refusal::new(Code::NotEnoughDevices, words)
+            let text = format!("too few devices show a replica of volume {id}: bring the others back, or use {way}");
+            Refusal::new(Code::NotEnoughDevices, text)
         })
     }
 
     /// Builds a group's first configuration in the new incarnation from `old`, with a raised epoch (M5). Returns `None`
     /// if it would have fewer members than the volume has replicas.
-    fn raised(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
+    fn with_raised_epoch(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
         let sorted = |list: &[DeviceId]| Vec::from_iter(BTreeSet::from_iter(list.iter().copied()));
         let in_sync = sorted(&old.in_sync);
         // A joining member that has not reported may have a newer replica, so the holder must ask the metadata service
         // before filling it.
         let mut joining = sorted(&old.joining);
-        joining.retain(|device| !self.wants_found(device));
+        joining.retain(|device| !self.awaits_replica_report(device));
         let mut stale = Vec::new();
         for device in old.stale.iter().chain(&old.joining) {
             if ![&in_sync, &joining, &stale].iter().any(|list| list.contains(device)) && stale.len() < STALE_MAX {
@@ -218,7 +231,7 @@ impl State {
             .filter(|it| in_sync.contains(&it.from) && (is_filled(&it.to) || has_taken(&it.to)));
         let group = Group {
             epoch: Epoch(old.epoch.0 + u64::from(RECOVERY_STEP)),
-            origin: Origin {
+            origin: Provenance {
                 incarnation: self.incarnation,
                 found: if old.origin.is_recovered() {
                     old.origin.found
@@ -234,7 +247,7 @@ impl State {
             },
             rebuilding: Vec::from_iter(moving.map(|it| it.to).filter(is_filled)),
             moving: moving.map(|it| Move {
-                purpose: crate::state::model::Purpose::Safety,
+                purpose: crate::state::model::MovePurpose::Safety,
                 from: it.from,
                 to: it.to,
             }),
@@ -248,8 +261,8 @@ impl State {
     /// Returns the found volume that got `name` most recently. Others with that name were deleted or renamed after the
     /// backup.
     fn owner_of_name(&self, name: &str) -> Option<VolumeId> {
-        let ids = self.lookup().found_by_name.of(name);
-        let records = ids.filter_map(|id| Some((self.found().get(id)?.record.as_ref()?, *id)));
+        let ids = self.lookup().discovered_by_name.of(name);
+        let records = ids.filter_map(|id| Some((self.discovered().get(id)?.record.as_ref()?, *id)));
         let live = records.filter(|(volume, _)| volume.trash.is_none());
         live.max_by_key(|(volume, _)| volume.named).map(|(_, id)| id)
     }
@@ -266,8 +279,8 @@ impl State {
     }
 
     fn serve(&mut self, time_ms: u64, id: VolumeId, groups: Vec<Group>) {
-        let name = self.free_name(id, self.found()[&id].name().unwrap_or_default());
-        let found = self.recovery.found.remove(&id).expect("the volume has a plan");
+        let name = self.free_name(id, self.discovered()[&id].name().unwrap_or_default());
+        let found = self.recovery.discovered.remove(&id).expect("the volume has a plan");
         let old = found.record.expect("the volume has a plan");
         let revision = Revision(found.revision.0.saturating_add(RECOVERY_STEP));
         let highest = found.generation.get().max(old.generation_floor);
@@ -281,7 +294,7 @@ impl State {
                 Some(_) => old.name.clone(),
                 None => name,
             },
-            trash: old.trash.map(|stay| Trashed { until_ms: None, ..stay }),
+            trash: old.trash.map(|stay| TrashRecord { until_ms: None, ..stay }),
             revision,
             revision_needed: revision,
             generation: found.generation,
@@ -294,7 +307,7 @@ impl State {
             // so the shift is safe.
             guests: Guests {
                 turn: GuestTurn(self.incarnation.0 << 11),
-                ..old.guests.bare().restored()
+                ..old.guests.for_descriptor().restored()
             },
             ..old
         };
@@ -309,9 +322,9 @@ impl State {
         self.volumes.insert(id, volume);
         self.restore_locks(time_ms, id, &locks);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
-            for device in group.named() {
+            for device in group.listed_devices() {
                 self.devices.get_or_insert_with(*device, || {
-                    let mut gone = unheard_device();
+                    let mut gone = placeholder_device();
                     gone.retire(DeviceState::Replaced, time_ms);
                     gone
                 });
@@ -335,7 +348,7 @@ impl State {
 }
 
 /// Returns a placeholder record for a device of which only the id is known.
-fn unheard_device() -> Device {
+fn placeholder_device() -> Device {
     Device {
         node: NO_NODE,
         principal: String::new(),
@@ -344,15 +357,15 @@ fn unheard_device() -> Device {
         used_bytes: 0,
         state: DeviceState::Failed,
         commit_seq: CommitSeq(0),
-        forgot: false,
-        trouble: String::new(),
-        silent: true,
+        lost_writes: false,
+        problem: String::new(),
+        unresponsive: true,
         run: NO_RUN,
-        life: Default::default(),
+        attributes: Default::default(),
     }
 }
 
 fn not_listed(id: VolumeId) -> Refusal {
-    let words = format!("volume {id} needs no decision: `cairn meta recover status` lists those that do");
-    Refusal::new(Code::InvalidArgument, words)
+    let text = format!("volume {id} needs no decision: `cairn meta recover status` lists those that do");
+    Refusal::new(Code::InvalidArgument, text)
 }

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
 use cairn_proto::tasks::CloneOrigin;
-use cairn_proto::views::{Kept, StampedTable, View, ViewTable};
+use cairn_proto::views::{StampedTable, View, ViewTable, Visibility};
 
 use crate::limits::RECOVERY_STEP;
 use crate::state::Refusal;
 use crate::state::codec::record;
-use crate::state::history::{History, Kind, RequestId, Snapshot};
+use crate::state::history::{History, RequestId, Snapshot, SnapshotKind};
 use crate::state::model::{State, Volume};
 
 record! {
     /// Everything that a metadata recovery has learned about the snapshots of a volume that is not back in service.
     #[derive(Default)]
-    pub struct FoundHistory {
+    pub struct DiscoveredHistory {
         /// The newest known view table. It may contain a view that was never committed.
         pub table: ViewTable,
         /// The generation under which `table` was valid.
@@ -29,11 +29,11 @@ record! {
     }
 }
 
-impl FoundHistory {
+impl DiscoveredHistory {
     /// Moves the view table and the snapshots out of `volume`. A newer descriptor, which contains neither, may later
     /// replace that record.
-    pub(super) fn take(volume: &mut Volume) -> FoundHistory {
-        FoundHistory {
+    pub(super) fn take(volume: &mut Volume) -> DiscoveredHistory {
+        DiscoveredHistory {
             table: std::mem::take(&mut volume.history.table),
             generation: volume.generation,
             last_number: volume.history.last_number,
@@ -41,7 +41,7 @@ impl FoundHistory {
         }
     }
 
-    pub(super) fn learn(&mut self, shown: &StampedTable) {
+    pub(super) fn merge_table(&mut self, shown: &StampedTable) {
         let age = |generation: Generation, table: &ViewTable| (generation, table.revision(), table.head());
         self.last_number = self.last_number.max(shown.table.head());
         if age(shown.stamp.generation, &shown.table) > age(self.generation, &self.table) {
@@ -52,7 +52,7 @@ impl FoundHistory {
 
 impl History {
     /// Returns the subset of the history that is stored in a volume descriptor.
-    pub(super) fn lasting(&self) -> History {
+    pub(super) fn for_descriptor(&self) -> History {
         History {
             last_number: self.last_number,
             origin: self.origin,
@@ -64,9 +64,9 @@ impl History {
 }
 
 impl State {
-    /// Restores the view table and snapshots of `volume` from `found`. The caller must then call
+    /// Restores the view table and snapshots of `volume` from `discovered`. The caller must then call
     /// [`link_clones`](Self::link_clones).
-    pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: FoundHistory) {
+    pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: DiscoveredHistory) {
         let table = self.committed(id, &found.table);
         // The descriptor and the table may be from different sides of a rollback. Using the larger size loses no data.
         if volume.layer != table.head() {
@@ -85,7 +85,7 @@ impl State {
             changes: crate::state::history::Changes::after_recovery(Layer(last_number)),
             found_revision: table.revision(),
             snapshots: surviving(found.snapshots, &table),
-            ..volume.history.lasting()
+            ..volume.history.for_descriptor()
         };
         volume.note_rewritten();
         // The table may predate a clone, and all replicas of that clone may be on devices that were declared lost.
@@ -93,7 +93,7 @@ impl State {
         for view in table
             .views()
             .iter()
-            .filter(|view| view.kept != Kept::No && view.layer != table.head())
+            .filter(|view| view.visibility != Visibility::Hidden && view.layer != table.head())
         {
             let name = volume.history.free_name(&format!("recovered-{}", view.layer));
             let nameless = Snapshot {
@@ -104,7 +104,7 @@ impl State {
             snapshot.clones.clear();
             // The snapshot may have been made private after the backup.
             snapshot.public = false;
-            snapshot.may_have_clones = view.kept == Kept::WithClones || may_hide_clones;
+            snapshot.may_have_clones = view.visibility == Visibility::WithClones || may_hide_clones;
         }
         if !table.is_first() {
             volume.history.table = table.with_revision(TableRevision(table.revision().0.saturating_add(RECOVERY_STEP)));
@@ -119,7 +119,7 @@ impl State {
                 .map(|(_, origin)| origin)
                 .any(|it| (it.volume, it.layer, it.cut) == (id, view.layer, view.cut))
         };
-        let before = table.give_up();
+        let before = table.abort_attempt();
         let proven = table.uncommitted().filter(is_cloned);
         proven
             .and_then(|view| before.snapshot(table.head(), view.cut).ok())
@@ -131,7 +131,7 @@ impl State {
     pub(super) fn note_late_table(&mut self, time_ms: u64, id: VolumeId, table: &ViewTable) {
         let mut volume = self.volumes[&id].clone();
         if table.revision() > volume.history.found_revision {
-            let mut found = FoundHistory::take(&mut volume);
+            let mut found = DiscoveredHistory::take(&mut volume);
             (found.table, found.last_number) = (table.clone(), found.last_number.max(table.head()));
             self.restore_history(time_ms, id, &mut volume, found);
             volume.revise();
@@ -147,11 +147,11 @@ impl State {
             .lookup()
             .volumes_by_origin
             .of(id)
-            .chain(self.lookup().found_by_origin.of(id));
+            .chain(self.lookup().discovered_by_origin.of(id));
         // The command being applied may already have put a clone into service, which the indexes do not show yet.
         ids.filter_map(|id| match self.volumes.get(id) {
             Some(volume) => Some((Some(*id), volume.history.origin?)),
-            None => Some((None, self.found().get(id)?.record.as_ref()?.history.origin?)),
+            None => Some((None, self.discovered().get(id)?.record.as_ref()?.history.origin?)),
         })
     }
 
@@ -172,14 +172,14 @@ impl State {
         let clone = self.lookup().volumes_by_origin.of(id).next();
         match clone
             .map(|clone| &self.volumes[clone])
-            .filter(|_| self.found().contains_key(&id))
+            .filter(|_| self.discovered().contains_key(&id))
         {
             Some(clone) => {
-                let words = format!(
+                let message = format!(
                     "`{}` is a clone of volume {id}: adopt that volume, or delete the clone first",
                     clone.name
                 );
-                Err(Refusal::new(Code::HasClones, words))
+                Err(Refusal::new(Code::HasClones, message))
             }
             None => Ok(()),
         }
@@ -192,11 +192,11 @@ fn surviving(mut snapshots: BTreeMap<Layer, Snapshot>, table: &ViewTable) -> BTr
     snapshots.retain(|layer, snapshot| {
         // If a bookmark's view is gone, it is unknown whether another view inherited its blocks.
         snapshot.view = snapshot.view.filter(|view| table.view_of_layer(*layer) == Some(*view));
-        let view = table.view(*layer).filter(|view| view.kept != Kept::No);
+        let view = table.view(*layer).filter(|view| view.visibility != Visibility::Hidden);
         match snapshot.kind {
-            Kind::Kept => view.is_some_and(|view| view.cut == snapshot.cut),
-            Kind::Hidden => false,
-            Kind::Mark => view.is_none() && *layer < table.head(),
+            SnapshotKind::Live => view.is_some_and(|view| view.cut == snapshot.cut),
+            SnapshotKind::Hidden => false,
+            SnapshotKind::Bookmark => view.is_none() && *layer < table.head(),
         }
     });
     snapshots

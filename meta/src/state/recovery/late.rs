@@ -1,22 +1,22 @@
 //! Handles recovery reports from devices and holders that arrive after their volume is already back in service.
 
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::replication::GroupConfig;
+use cairn_proto::volume_report::VolumeReport;
 
-use super::Shown;
+use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Group, Holder, State, Volume};
 
 impl State {
-    pub(super) fn note_late_copy(&mut self, time_ms: u64, device: DeviceId, report: &FoundVolume) {
-        self.outnumber(report);
+    pub(super) fn note_late_copy(&mut self, time_ms: u64, device: DeviceId, report: &VolumeReport) {
+        self.raise_counters_above(report);
         let volume = report.volume;
         let is_newer = |(index, config): &(GroupIndex, GroupConfig)| {
             let group = self.groups.get(&GroupId { volume, index: *index });
             match group {
-                Some(group) => !group.has(&device) && Shown::of(config).may_be_newer_than(&group.origin),
+                Some(group) => !group.has(&device) && ReportedConfig::of(config).may_be_newer_than(&group.origin),
                 // The recovery has missed a resize that added this group. Such a group can have data only if a loss was
                 // accepted (rule G3).
                 None => self.groups_of(volume).any(|(_, group)| group.origin.loss_accepted),
@@ -34,10 +34,11 @@ impl State {
             .get_or_insert_with(id, Default::default)
             .insert(device)
         {
-            let words = self.device_message(&device);
+            let device_label = self.describe_device(&device);
             let name = &self.volumes[&id].name;
-            let message = format!("{words} may have a newer replica of volume `{name}` than the one that is served");
-            self.note_device(
+            let message =
+                format!("{device_label} may have a newer replica of volume `{name}` than the one that is served");
+            self.log_device_event(
                 Event::new(time_ms, EventKind::NewerReplica, message).of_volume(id, name),
                 device,
             );
@@ -46,22 +47,22 @@ impl State {
 
     /// Accepts a holder that reports after its volume is back in service. Adopts its size and key, which no device may
     /// have yet, because its guest keeps using them.
-    pub(super) fn note_late_holder(&mut self, holder: Holder, report: &FoundVolume) {
-        self.outnumber(report);
+    pub(super) fn note_late_holder(&mut self, holder: Holder, report: &VolumeReport) {
+        self.raise_counters_above(report);
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
         volume.history.guest_generation = report.sealed;
-        let Some(told) = report.descriptor.as_ref().and_then(Volume::described) else {
+        let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) else {
             return;
         };
         let known = volume.group_count();
-        volume.size_bytes = volume.size_bytes.max(told.size_bytes);
-        volume.history.largest_bytes = volume.history.largest_bytes.max(told.history.largest_bytes);
-        if let Some((key, told)) = volume.key.as_mut().filter(|key| !key.is_drawn()).zip(told.key) {
-            *key = told;
+        volume.size_bytes = volume.size_bytes.max(reported.size_bytes);
+        volume.history.largest_bytes = volume.history.largest_bytes.max(reported.history.largest_bytes);
+        if let Some((key, reported)) = volume.key.as_mut().filter(|key| !key.is_generated()).zip(reported.key) {
+            *key = reported;
         }
-        volume.revision = volume.revision.max(told.revision);
-        volume.revise_at_once();
+        volume.revision = volume.revision.max(reported.revision);
+        volume.revise_urgently();
         let added = (known..volume.group_count()).map(GroupIndex);
         self.reindex_volume(report.volume);
         // These groups were never written (rule G3), so any devices will do. Reuse those of group 0, because a
@@ -82,7 +83,7 @@ impl State {
 
     /// Raises the volume's next generation, layer number and epochs above those in `report`, which may stem from an
     /// earlier recovery that this one did not see.
-    fn outnumber(&mut self, report: &FoundVolume) {
+    fn raise_counters_above(&mut self, report: &VolumeReport) {
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         // The bounds keep a compromised node from exhausting the generations and epochs of a volume.
         let sealed = report.sealed.get();
@@ -92,10 +93,10 @@ impl State {
             *floor = sealed + self.recovery.generation_step;
             volume.note_rewritten();
         }
-        let record = report.descriptor.as_ref().and_then(Volume::described);
+        let record = report.descriptor.as_ref().and_then(Volume::from_descriptor);
         let head = report.table.as_ref().map(|shown| shown.table.head());
         let last = &mut volume.history.last_number.0;
-        if let Some(Layer(shown)) = head.max(record.map(|told| told.history.last_number))
+        if let Some(Layer(shown)) = head.max(record.map(|reported| reported.history.last_number))
             && (1..LATE_GENERATIONS_MAX).contains(&shown.saturating_sub(*last))
         {
             *last = shown.saturating_add(self.recovery.generation_step);

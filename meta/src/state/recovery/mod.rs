@@ -1,7 +1,7 @@
 //! Recovers lost metadata from the devices, the holders and an optional backup. `proto/RULES.md` has the rules M1 to
 //! M10, each with the data loss that it prevents.
 //!
-//! [`State::recover`] takes every volume out of service and turns it into a [`Found`] record. Devices and holders then
+//! [`State::recover`] takes every volume out of service and turns it into a [`DiscoveredVolume`] record. Devices and holders then
 //! report what they know (`report.rs`). Finally the operator puts the volumes back into service (`finish.rs`).
 //! Invariants:
 //!
@@ -10,9 +10,9 @@
 //! 3. No volume is served while the recovery is in progress.
 //! 4. Reports may arrive in any order, and more than once, with the same result.
 
-mod describe;
+mod descriptor;
+mod discovered;
 mod finish;
-mod found;
 mod history;
 mod late;
 mod principals;
@@ -28,17 +28,17 @@ use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::planted::Planted;
-pub use describe::BareGuests;
+pub use descriptor::DescriptorGuests;
+pub use discovered::{Coverage, DiscoveredGroup, DiscoveredVolume, ReportedConfig};
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
-pub use found::{Found, FoundGroup, Shown, Sight};
-pub use history::FoundHistory;
+pub use history::DiscoveredHistory;
 pub use principals::{ConfirmPrincipal, RestoreRevoked};
 pub use report::{LastGrant, NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
 use crate::limits::GENERATION_STEP;
 use crate::state::Refusal;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventKind};
 use crate::state::map::Map;
 use crate::state::model::{Member, State};
@@ -55,7 +55,7 @@ pub struct Recovery {
     /// Whether a metadata recovery has ever been started in this cluster.
     pub has_begun: bool,
     /// Whether a metadata recovery is in progress.
-    pub is_on: bool,
+    pub is_active: bool,
     /// Whether the cluster key was ever lost and replaced, so that old signatures cannot be verified.
     pub has_new_root: bool,
     /// Replaced root keys that may have signed records unknown to the old state. Devices may still report such records.
@@ -64,18 +64,18 @@ pub struct Recovery {
     /// principal's name (M9).
     pub unconfirmed: Map<Fingerprint, String>,
     /// Unix time in milliseconds of the old state that the recovery started from; 0 if there was none. See
-    /// [`Restart::source_ms`].
+    /// [`RecoveryParams::source_ms`].
     pub source_ms: u64,
     /// Distance between each volume's highest known generation and its next granted one (M4).
     pub generation_step: u32,
     /// Volume ids that earlier incarnations of the cluster may have allocated (M3).
     pub unknown: UnknownIds,
     /// Volumes that a recovery knows of, but that are not back in service.
-    pub found: Map<VolumeId, Found>,
+    pub discovered: Map<VolumeId, DiscoveredVolume>,
     /// The last attachment known to the old state, for each volume that was held for a guest (M4).
     pub last_grants: Map<VolumeId, LastGrant>,
     /// Devices that have finished reporting their replicas to the recovery.
-    pub heard: BTreeSet<DeviceId>,
+    pub reported: BTreeSet<DeviceId>,
     /// Devices that the operator has declared lost, so that the recovery does not wait for them.
     pub lost: BTreeSet<DeviceId>,
     /// For each served volume, the devices whose replicas may be newer than the data being served (M5).
@@ -86,7 +86,7 @@ pub struct Recovery {
 
 /// Parameters for starting a metadata recovery.
 #[derive(Clone, Debug)]
-pub struct Restart {
+pub struct RecoveryParams {
     /// The cluster id, which a recovery does not change.
     pub cluster: ClusterId,
     /// The new incarnation of the cluster's metadata.
@@ -107,8 +107,8 @@ impl State {
     ///
     /// # Errors
     /// The state belongs to another cluster, or is newer than the clock.
-    pub fn recover(mut self, restart: Restart) -> Result<State, Refusal> {
-        self.check_restart(&restart)?;
+    pub fn recover(mut self, restart: RecoveryParams) -> Result<State, Refusal> {
+        self.check_recovery_params(&restart)?;
         if self.cluster.replace(restart.cluster).is_none() {
             // The lost cluster may have been in the middle of an upgrade (rule U4).
             self.feature_level = FEATURE_LEVEL.previous();
@@ -126,34 +126,34 @@ impl State {
         }
         self.recovery = Recovery {
             has_begun: true,
-            is_on: true,
+            is_active: true,
             source_ms: restart.source_ms,
             generation_step: match restart.planted.is(Planted::GenerationsNotRaised) {
                 true => 0,
                 // The low bits of an incarnation are random.
                 false => GENERATION_STEP + first as u32 % GENERATION_STEP,
             },
-            heard: BTreeSet::new(),
+            reported: BTreeSet::new(),
             lost: BTreeSet::new(),
             ..self.recovery
         };
         let message = format!("the metadata is being recovered, as incarnation {first}");
-        self.note(Event::new(restart.time_ms, EventKind::RecoveryBegan, message));
+        self.log_event(Event::new(restart.time_ms, EventKind::RecoveryBegan, message));
         Ok(self)
     }
 
-    fn check_restart(&self, restart: &Restart) -> Result<(), Refusal> {
+    fn check_recovery_params(&self, restart: &RecoveryParams) -> Result<(), Refusal> {
         if let Some(other) = self.cluster.filter(|cluster| *cluster != restart.cluster) {
-            let words = format!(
+            let message = format!(
                 "this metadata is of cluster {other}, not {}: use its credential",
                 restart.cluster
             );
-            return Err(Refusal::new(Code::ForeignCluster, words));
+            return Err(Refusal::new(Code::ForeignCluster, message));
         }
         let used = self.incarnation.0.max(self.last_volume).max(self.last_node);
         if restart.incarnation.0 <= used || restart.time_ms < restart.source_ms {
-            let words = "the clock of this host is behind the old metadata: set the clock, and try again";
-            return Err(Refusal::new(Code::InvalidArgument, words));
+            let message = "the clock of this host is behind the old metadata: set the clock, and try again";
+            return Err(Refusal::new(Code::InvalidArgument, message));
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ impl State {
     /// keeps its existing entry.
     fn last_grants(&self) -> Map<VolumeId, LastGrant> {
         let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
-        let found = self.found().iter().map(|(id, it)| (id, &it.holder, true));
+        let found = self.discovered().iter().map(|(id, it)| (id, &it.holder, true));
         let grants = served.chain(found).filter_map(|(id, holder, is_unclaimed)| {
             let grant = match holder {
                 Some(holder) => LastGrant::of(holder),
@@ -174,24 +174,24 @@ impl State {
     }
 
     fn unserve_all(&mut self) {
-        self.recovery.found.change_range(.., |_, found| {
+        self.recovery.discovered.change_range(.., |_, found| {
             (found.holder, found.sealed_on) = (None, BTreeSet::new());
             found.groups.values_mut().for_each(|group| group.copies.clear());
         });
         for (&id, volume) in std::mem::take(&mut self.volumes).iter() {
             let mut volume = volume.clone();
-            let mut found = Found {
+            let mut found = DiscoveredVolume {
                 generation: volume.generation,
                 described_by: self.incarnation,
                 revision: volume.revision,
-                history: FoundHistory::take(&mut volume),
+                history: DiscoveredHistory::take(&mut volume),
                 record: Some(volume),
-                ..Found::default()
+                ..DiscoveredVolume::default()
             };
             for (index, group) in self.groups_of(id) {
-                found.learn_config(index, &group.config());
+                found.merge_config(index, &group.config());
             }
-            self.recovery.found.insert(id, found);
+            self.recovery.discovered.insert(id, found);
         }
         self.groups = Default::default();
         self.reindex();
@@ -205,7 +205,7 @@ impl State {
 
     /// Returns whether a metadata recovery is in progress.
     pub fn is_recovering(&self) -> bool {
-        self.recovery.is_on
+        self.recovery.is_active
     }
 
     /// Returns the state of the most recent metadata recovery.
@@ -214,13 +214,13 @@ impl State {
     }
 
     /// Returns the volumes that a metadata recovery knows of, but that are not back in service.
-    pub fn found(&self) -> &Map<VolumeId, Found> {
-        &self.recovery.found
+    pub fn discovered(&self) -> &Map<VolumeId, DiscoveredVolume> {
+        &self.recovery.discovered
     }
 
     /// Returns whether `device` has yet to report its replicas since the last metadata recovery.
-    pub fn wants_found(&self, device: &DeviceId) -> bool {
-        self.recovery.has_begun && !self.recovery.heard.contains(device)
+    pub fn awaits_replica_report(&self, device: &DeviceId) -> bool {
+        self.recovery.has_begun && !self.recovery.reported.contains(device)
     }
 
     /// Returns whether a client with `generation` may be the holder of volume `id` from before a recovery, and so must
@@ -235,13 +235,13 @@ impl State {
     /// Returns the highest known generation of volume `id`, whether it is in service or only found by a recovery.
     pub fn generation_of(&self, id: VolumeId) -> Option<Generation> {
         let served = self.volumes.get(&id).map(|volume| volume.generation);
-        served.or_else(|| Some(self.found().get(&id)?.generation))
+        served.or_else(|| Some(self.discovered().get(&id)?.generation))
     }
 
     /// Returns whether volume `id` may exist even though it is not in service (M3).
     pub(super) fn is_undecided(&self, id: VolumeId) -> bool {
         self.is_recovering()
-            || self.found().contains_key(&id)
+            || self.discovered().contains_key(&id)
             || self.recovery.unknown.contains(id)
             || id.0 > self.last_volume
     }
@@ -251,7 +251,7 @@ impl State {
     pub(crate) fn may_be_newer(&self, id: GroupId, device: &DeviceId) -> bool {
         let is_recovered = self.groups.get(&id).is_some_and(|group| group.origin.is_recovered());
         let listed = self.recovery.newer.get(&id.volume);
-        is_recovered && (self.wants_found(device) || listed.is_some_and(|devices| devices.contains(device)))
+        is_recovered && (self.awaits_replica_report(device) || listed.is_some_and(|devices| devices.contains(device)))
     }
 
     /// Returns whether `device` keeps a possibly newer replica of some recovered volume. Such a device is not used as a
@@ -265,9 +265,9 @@ impl State {
     /// # Errors
     /// `recovering` while a recovery is in progress.
     pub fn check_not_recovering(&self) -> Result<(), Refusal> {
-        let words = "the metadata is being recovered: `cairn meta recover status` says what is left to do";
+        let message = "the metadata is being recovered: `cairn meta recover status` says what is left to do";
         match self.is_recovering() {
-            true => Err(Refusal::new(Code::Recovering, words)),
+            true => Err(Refusal::new(Code::Recovering, message)),
             false => Ok(()),
         }
     }
@@ -275,7 +275,7 @@ impl State {
     /// Iterates over the devices with a replica that awaits the operator's decision after a recovery, possibly with
     /// duplicates. A drain does not move these replicas.
     pub fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
-        let found = self.found().values().flat_map(|found| found.groups.values());
+        let found = self.discovered().values().flat_map(|found| found.groups.values());
         found
             .flat_map(|group| group.copies.keys())
             .chain(self.recovery.newer.values().flatten())
@@ -285,9 +285,9 @@ impl State {
     /// decision after a recovery.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let words = "it has replicas that the recovery has kept: see `cairn meta recover status`";
+        let message = "it has replicas that the recovery has kept: see `cairn meta recover status`";
         if self.kept_copies().any(goes) {
-            Err(Refusal::new(Code::HoldsReplicas, words))
+            Err(Refusal::new(Code::HoldsReplicas, message))
         } else {
             Ok(())
         }
@@ -295,10 +295,10 @@ impl State {
 
     /// Builds the error for a volume that is not in service. `volume-not-found` ends a guest's I/O, so it is used only
     /// if the volume certainly does not exist.
-    pub(super) fn not_served(&self, selector: &Selector) -> Refusal {
+    pub(super) fn not_served(&self, selector: &VolumeRef) -> Refusal {
         let may_exist = match selector {
-            Selector::Id(id) => self.is_undecided(*id),
-            Selector::Name(name) => self.lookup().found_by_name.of(name).next().is_some(),
+            VolumeRef::Id(id) => self.is_undecided(*id),
+            VolumeRef::Name(name) => self.lookup().discovered_by_name.of(name).next().is_some(),
         };
         self.check_not_recovering().err().unwrap_or_else(|| match may_exist {
             true => Refusal::new(

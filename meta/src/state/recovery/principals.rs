@@ -72,7 +72,7 @@ impl State {
         for key in principal.keys() {
             if self.recovery.unconfirmed.remove(&key).is_some() {
                 let message = format!("credential `{name}` ({key}) was confirmed");
-                self.note(Event::new(time_ms, EventKind::PrincipalConfirmed, message));
+                self.log_event(Event::new(time_ms, EventKind::PrincipalConfirmed, message));
             }
         }
         Ok(Outcome::Principal(principal))
@@ -85,13 +85,13 @@ impl State {
             return Ok(roles);
         }
         let name = &caller.name;
-        let words = format!(
+        let message = format!(
             "`{name}` has no rights since the recovery of the metadata: on a metadata host, run \
              `cairn access confirm {name}`"
         );
         Some(host_roles(roles))
             .filter(|left| *left != Roles::default())
-            .ok_or(Refusal::new(Code::Unauthenticated, words))
+            .ok_or(Refusal::new(Code::Unauthenticated, message))
     }
 
     /// During a recovery, refuses all commands except reports and those from the cluster key, until a device has
@@ -108,7 +108,7 @@ impl State {
                 | Command::NoteHolding(_)
                 | Command::NoteRootStep(_)
         );
-        match is_report || caller.own_roles.is_some() || !self.recovery.heard.is_empty() {
+        match is_report || caller.own_roles.is_some() || !self.recovery.reported.is_empty() {
             true => Ok(()),
             false => self.check_not_recovering(),
         }

@@ -2,21 +2,21 @@
 //! and certificates of principals.
 
 use cairn_api::Code;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::level::Level;
 use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
 use cairn_proto::replication::GroupConfig;
+use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::{Claims, Role};
 
-use super::Found;
+use super::DiscoveredVolume;
 use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::codec::record;
-use crate::state::command::Selector;
+use crate::state::command::VolumeRef;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Holder, State, Volume};
-use crate::state::principals::{Principal, Profile};
+use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -27,7 +27,7 @@ record! {
         /// The cluster incarnation that the device knew before it listed the first page. Must be the current one.
         pub incarnation: ClusterIncarnation,
         /// The volumes on this page, with the device's information about each.
-        pub volumes: Vec<FoundVolume>,
+        pub volumes: Vec<VolumeReport>,
         /// Whether this is the last page.
         pub last: bool,
     }
@@ -46,7 +46,7 @@ record! {
         /// Whether the client is a repair worker.
         pub repair_worker: bool,
         /// The client's information about the volume: generation, descriptor, group configurations and view table.
-        pub volume: FoundVolume,
+        pub volume: VolumeReport,
     }
 }
 
@@ -83,7 +83,7 @@ record! {
         /// Fingerprint of the certificate's key.
         pub key: Fingerprint,
         /// Roles and scope stated in the certificate.
-        pub profile: Profile,
+        pub profile: PrincipalProfile,
         /// Unix time in milliseconds at which the certificate expires; `None` for never.
         pub expires_ms: Option<u64>,
     }
@@ -99,7 +99,7 @@ impl ReadmitPrincipal {
             volumes,
             expires_unix_s,
         } = claims;
-        let profile = Profile {
+        let profile = PrincipalProfile {
             roles,
             tenants,
             volumes,
@@ -118,25 +118,25 @@ impl State {
     pub(in crate::state) fn note_found(&mut self, time_ms: u64, command: &NoteFound) -> Result<Outcome, Refusal> {
         let device = command.device;
         if command.incarnation != self.incarnation || !self.devices.contains_key(&device) {
-            let words = format!("device {device} is not registered with this incarnation: register it again");
-            return Err(Refusal::new(Code::NodeNotFound, words));
+            let message = format!("device {device} is not registered with this incarnation: register it again");
+            return Err(Refusal::new(Code::NodeNotFound, message));
         }
-        if !self.wants_found(&device) {
+        if !self.awaits_replica_report(&device) {
             return Ok(Outcome::Done);
         }
         // Skip invalid reports: a holder can leave garbage on a device, and that must not block the other volumes.
-        for report in command.volumes.iter().filter(|report| is_sound(report)) {
+        for report in command.volumes.iter().filter(|report| is_valid_report(report)) {
             if self.volumes.contains_key(&report.volume) {
                 self.note_late_copy(time_ms, device, report);
-            } else if let Some(found) = self.found_mut(report.volume) {
-                found.learn(report, Some(device));
+            } else if let Some(found) = self.discovered_mut(report.volume) {
+                found.merge_report(report, Some(device));
             }
         }
         if command.last {
-            if self.recovery.heard.len() >= self.devices.len() {
-                self.recovery.heard.retain(|known| self.devices.contains_key(known));
+            if self.recovery.reported.len() >= self.devices.len() {
+                self.recovery.reported.retain(|known| self.devices.contains_key(known));
             }
-            self.recovery.heard.insert(device);
+            self.recovery.reported.insert(device);
             self.recovery.lost.remove(&device);
             // The device may drop replicas from now on.
             self.releases += 1;
@@ -144,16 +144,16 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns the `Found` record of volume `id`, creating it if needed. Returns `None` if the volume was deleted, or
+    /// Returns the `DiscoveredVolume` record of volume `id`, creating it if needed. Returns `None` if the volume was deleted, or
     /// no earlier incarnation can have created it.
-    fn found_mut(&mut self, id: VolumeId) -> Option<&mut Found> {
+    fn discovered_mut(&mut self, id: VolumeId) -> Option<&mut DiscoveredVolume> {
         let is_new = self.recovery.unknown.contains(id) || (self.last_volume + 1..=self.incarnation.0).contains(&id.0);
-        if is_new && self.recovery.has_begun && self.found().len() < 2 * VOLUMES_MAX {
+        if is_new && self.recovery.has_begun && self.discovered().len() < 2 * VOLUMES_MAX {
             self.recovery.unknown.remove(id);
             self.last_volume = self.last_volume.max(id.0);
-            self.recovery.found.insert(id, Found::default());
+            self.recovery.discovered.insert(id, DiscoveredVolume::default());
         }
-        self.recovery.found.get_mut(&id)
+        self.recovery.discovered.get_mut(&id)
     }
 
     /// Returns the holder's report with its generation raised to the last one granted to that client. Otherwise:
@@ -162,7 +162,7 @@ impl State {
     /// 2. The metadata service grants generation 2, and the response is lost.
     /// 3. The metadata is recovered from a state that knows of generation 2.
     /// 4. H reports generation 1, and is fenced by its own grant.
-    fn with_last_grant(&self, by: &str, command: &NoteHolding) -> FoundVolume {
+    fn with_last_grant(&self, by: &str, command: &NoteHolding) -> VolumeReport {
         let mut report = command.volume.clone();
         if let Some(last) = self.recovery.last_grants.get(&report.volume)
             && (last.client, &*last.principal) == (command.client, by)
@@ -182,7 +182,7 @@ impl State {
         let report = self.with_last_grant(by, command);
         let id = report.volume;
         let generation = report.sealed;
-        if command.address.len() > TEXT_BYTES_MAX || !is_sound(&report) {
+        if command.address.len() > TEXT_BYTES_MAX || !is_valid_report(&report) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!("this is no report of volume {id}"),
@@ -208,26 +208,26 @@ impl State {
                 if let Some(shown) = &report.table {
                     self.note_late_table(time_ms, id, &shown.table);
                 }
-                if let Some(told) = report.descriptor.as_ref().and_then(Volume::described) {
-                    self.restore_locks(time_ms, id, &told.history.described_locks);
+                if let Some(reported) = report.descriptor.as_ref().and_then(Volume::from_descriptor) {
+                    self.restore_locks(time_ms, id, &reported.history.described_locks);
                 }
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)
-        } else if let Some(found) = self.found_mut(id) {
+        } else if let Some(found) = self.discovered_mut(id) {
             let is_first = generation == found.generation && found.holder.as_ref().is_none_or(is_same);
             let holds = is_first || generation > found.generation;
             if holds {
-                found.learn(&report, None);
+                found.merge_report(&report, None);
                 found.holder.get_or_insert(holder);
             }
             holds
         } else {
-            return Err(self.not_served(&Selector::Id(id)));
+            return Err(self.not_served(&VolumeRef::Id(id)));
         };
-        let words = || format!("generation {generation} of volume {id} has ended: attach the volume anew");
+        let message = || format!("generation {generation} of volume {id} has ended: attach the volume anew");
         holds
             .then_some(Outcome::Done)
-            .ok_or_else(|| Refusal::new(Code::StaleGeneration, words()))
+            .ok_or_else(|| Refusal::new(Code::StaleGeneration, message()))
     }
 
     /// Returns whether the owner of a valid certificate with this `name` and `key` should be registered again by the
@@ -270,14 +270,22 @@ impl State {
             self.recovery.unconfirmed.insert(*key, name.clone());
         }
         let message = format!("credential `{name}` ({key}) is listed again");
-        self.note(Event::new(time_ms, EventKind::PrincipalCreated, message).because("the metadata is being recovered"));
+        self.log_event(
+            Event::new(time_ms, EventKind::PrincipalCreated, message).with_cause("the metadata is being recovered"),
+        );
         Ok(Outcome::Done)
     }
 }
 
-fn is_sound(report: &FoundVolume) -> bool {
+fn is_valid_report(report: &VolumeReport) -> bool {
     let is_group = |(index, config): &(GroupIndex, GroupConfig)| {
-        index.0 < GROUPS_PER_VOLUME_MAX && config.problem().is_none() && (1..=EPOCH_MAX).contains(&config.epoch.0)
+        index.0 < GROUPS_PER_VOLUME_MAX
+            && config.validation_error().is_none()
+            && (1..=EPOCH_MAX).contains(&config.epoch.0)
     };
-    report.groups.iter().all(is_group) && report.descriptor.iter().all(|told| told.volume() == report.volume)
+    report.groups.iter().all(is_group)
+        && report
+            .descriptor
+            .iter()
+            .all(|reported| reported.volume() == report.volume)
 }

@@ -1,9 +1,9 @@
 //! The rules of recovery, one story each.
 
-use cairn_proto::found::FoundVolume;
 use cairn_proto::keys::{Fingerprint, SecretKey};
 use cairn_proto::limits::*;
 use cairn_proto::views::{StampedTable, TableStamp};
+use cairn_proto::volume_report::VolumeReport;
 use cairn_trust::{Claims, Role};
 
 use super::*;
@@ -28,8 +28,8 @@ fn cluster() -> Fixture {
     old
 }
 
-fn restart(second: u64) -> Restart {
-    Restart {
+fn restart(second: u64) -> RecoveryParams {
+    RecoveryParams {
         cluster: ClusterId([9; 16]),
         incarnation: ClusterIncarnation::at(second, 77),
         members: BTreeMap::new(),
@@ -50,7 +50,7 @@ fn finish(lost: &[u8], accept_loss: &[VolumeId]) -> FinishRecovery {
     }
 }
 
-fn holding(client: u8, volume: &FoundVolume) -> NoteHolding {
+fn holding(client: u8, volume: &VolumeReport) -> NoteHolding {
     NoteHolding {
         level: Default::default(),
         client: ClientId([client; 16]),
@@ -62,8 +62,8 @@ fn holding(client: u8, volume: &FoundVolume) -> NoteHolding {
 
 impl Fixture {
     /// What a member of the volume's groups holds now.
-    fn replica(&self, volume: VolumeId) -> FoundVolume {
-        FoundVolume {
+    fn replica(&self, volume: VolumeId) -> VolumeReport {
+        VolumeReport {
             volume,
             sealed: self.0.volumes[&volume].generation,
             descriptor: self.0.descriptor(volume, &SecretKey::from_seed(&[1; 32])),
@@ -76,7 +76,7 @@ impl Fixture {
         }
     }
 
-    fn hear(&mut self, devices: &[u8], volumes: &[&FoundVolume]) {
+    fn hear(&mut self, devices: &[u8], volumes: &[&VolumeReport]) {
         for number in devices {
             let device = device(*number);
             let volumes = volumes.iter().copied().cloned().collect();
@@ -103,8 +103,8 @@ impl Fixture {
         .unwrap();
     }
 
-    fn sight(&self) -> Sight {
-        self.0.found()[&V].sight(&self.0.recovery.heard)
+    fn sight(&self) -> Coverage {
+        self.0.discovered()[&V].coverage(&self.0.recovery.reported)
     }
 }
 
@@ -150,7 +150,7 @@ fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_grow
     first_group.groups.retain(|(index, _)| *index == GROUP.index);
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1, 2, 3], &[&first_group]);
-    assert_eq!(new.sight(), Sight::Short);
+    assert_eq!(new.sight(), Coverage::Partial);
 
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1, 2, 3], &[&small]);
@@ -178,7 +178,7 @@ fn a_late_replica_of_a_lost_growth_is_kept_when_the_volume_grows_again() {
         index: GroupIndex(1),
     };
     assert!(!new.0.groups[&added].has(&device(2)));
-    assert!(!new.0.is_unnamed(added, &device(2), Epoch(1)));
+    assert!(!new.0.may_drop_replica(added, &device(2), Epoch(1)));
 }
 
 #[test]
@@ -187,14 +187,14 @@ fn another_cluster_or_a_clock_that_is_behind_is_refused() {
     let refused = |restart| old.clone().recover(restart).unwrap_err().code;
     assert_eq!(refused(restart(9)), Code::InvalidArgument);
     assert_eq!(
-        refused(Restart {
+        refused(RecoveryParams {
             source_ms: 12_000,
             ..restart(11)
         }),
         Code::InvalidArgument
     );
     assert_eq!(
-        refused(Restart {
+        refused(RecoveryParams {
             cluster: ClusterId([1; 16]),
             ..restart(11)
         }),
@@ -212,7 +212,7 @@ fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are
         new.hear(&[4, 5, 6], &[]);
         new.apply(finish(&[], &[])).unwrap();
         assert!(!new.0.is_deleted(V));
-        assert_eq!(new.0.find(&Selector::Id(V)).unwrap_err().code, Code::Recovering);
+        assert_eq!(new.0.find(&VolumeRef::Id(V)).unwrap_err().code, Code::Recovering);
     }
     new.apply(create("v", GIB)).unwrap();
     let adopt = AdoptVolume {
@@ -240,24 +240,24 @@ fn members_without_a_copy_do_not_count() {
     let mut new = recovered(&old.0, 10);
     new.hear(&[1, 2, 3, 4], &[]);
     new.apply(finish(&[], &[])).unwrap();
-    assert_eq!(new.sight(), Sight::NotSeen);
+    assert_eq!(new.sight(), Coverage::Missing);
     assert_eq!(new.refused(create("v", GIB)), Code::Recovering);
     new.apply(DiscardFound { volume: V }).unwrap();
     assert!(new.0.is_deleted(V));
 
     let mut new = recovered(&old.0, 10);
     new.hear(&[1, 2], &[&replica]);
-    assert_eq!(new.sight(), Sight::Whole);
+    assert_eq!(new.sight(), Coverage::Complete);
     new.hear(
         &[3],
-        &[&FoundVolume {
+        &[&VolumeReport {
             groups: vec![],
             ..replica
         }],
     );
     assert_eq!(
         new.sight(),
-        Sight::Short,
+        Coverage::Partial,
         "device 3 has dropped its replica, so the group went on elsewhere"
     );
 }
@@ -288,9 +288,9 @@ fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
     new.apply(finish(&[2, 3], &[V])).unwrap();
     new.hear(&[2, 3], &[&replica]);
     new.hear(&[4, 5], &[]);
-    let mut view = crate::heal::View::default();
+    let mut view = crate::heal::Observations::default();
     let now = cairn_proto::time::Time::ZERO;
-    (1..=5).for_each(|number| view.heard_device(device(number), now));
+    (1..=5).for_each(|number| view.record_device(device(number), now));
     for _ in 0..3 {
         for command in crate::heal::decide(&new.0, &mut view, now, &Default::default()) {
             new.apply(command).unwrap();
@@ -307,7 +307,7 @@ fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery()
     old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
     first.hear(&[1, 2, 3], &[&early]);
     first.apply(finish(&[], &[])).unwrap();
-    let may_drop = |new: &Fixture, number| new.0.is_unnamed(GROUP, &device(number), Epoch(2));
+    let may_drop = |new: &Fixture, number| new.0.may_drop_replica(GROUP, &device(number), Epoch(2));
     assert!(!may_drop(&first, 5), "it has not reported");
     let mut second = recovered(&State::default(), 20);
     second.hear(&[1, 2, 3], &[&first.replica(V)]);
@@ -475,7 +475,7 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     volume.tenant = "t".repeat(crate::limits::TENANT_BYTES_MAX);
     volume.name = format!("{:n<VOLUME_NAME_BYTES_MAX$}", volume.tenant.clone() + "/");
     volume.profile = "p".repeat(crate::limits::PROFILE_NAME_BYTES_MAX);
-    volume.trash = Some(crate::state::trash::Trashed {
+    volume.trash = Some(crate::state::trash::TrashRecord {
         since_ms: 0,
         until_ms: Some(1),
         when_unused: true,
@@ -497,7 +497,7 @@ fn the_largest_record_comes_back_from_its_descriptor() {
     new.apply(finish(&[], &[])).unwrap();
     let old = &old.0.volumes[&V];
     let new = &new.0.volumes[&V];
-    assert!(old.guests.bare() == new.guests.bare() && old.guests.turn < new.guests.turn);
+    assert!(old.guests.for_descriptor() == new.guests.for_descriptor() && old.guests.turn < new.guests.turn);
     assert_eq!((&old.name, &old.tenant, &old.key), (&new.name, &new.tenant, &new.key));
 }
 
@@ -520,13 +520,13 @@ fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
 }
 
 /// What a member holds when it was told the table.
-fn told(old: &Fixture, id: VolumeId) -> FoundVolume {
+fn told(old: &Fixture, id: VolumeId) -> VolumeReport {
     let volume = &old.0.volumes[&id];
     let stamp = TableStamp {
         generation: volume.generation,
         ..TableStamp::default()
     };
-    FoundVolume {
+    VolumeReport {
         table: Some(StampedTable {
             proof: Default::default(),
             stamp,
@@ -558,7 +558,7 @@ fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
         new.apply(finish(&[], &[])).unwrap();
         assert_eq!(new.snapshot_names(), [name, "recovered-2"]);
         assert_eq!(new.0.origins_of(w.volume), old.0.origins_of(w.volume));
-        assert!(new.history().last_number.0 > 9 + GENERATION_STEP && new.history().is_untold());
+        assert!(new.history().last_number.0 > 9 + GENERATION_STEP && new.history().is_table_pending());
         assert_eq!(new.refused(delete(Layer(1))), Code::Recovering);
 
         new.apply(attach("v", 2, false)).unwrap();
@@ -606,7 +606,7 @@ fn an_origin_is_gone_only_when_nobody_can_bring_it_back() {
     old.apply(clone(V, layer, "w")).unwrap();
     let w = told(&old, VolumeId(2));
     assert!(!old.0.is_origin_gone(w.volume) && !old.0.is_origin_gone(V));
-    let recover = |volumes: &[&FoundVolume]| {
+    let recover = |volumes: &[&VolumeReport]| {
         let mut new = recovered(&State::default(), 10);
         new.hear(&[1, 2, 3], volumes);
         new.apply(finish(&[], &[])).unwrap();
@@ -623,7 +623,7 @@ fn an_origin_is_gone_only_when_nobody_can_bring_it_back() {
 #[test]
 fn layer_numbers_rise_above_those_of_an_earlier_recovery() {
     let original = cluster().replica(V);
-    let serve = |second, replica: &FoundVolume| {
+    let serve = |second, replica: &VolumeReport| {
         let mut new = recovered(&State::default(), second);
         new.hear(&[1, 2, 3], &[replica]);
         new.apply(finish(&[], &[])).unwrap();
@@ -646,7 +646,7 @@ fn a_restored_volume_keeps_its_name_against_a_newer_one_of_the_backup() {
     let mut new = recovered(&old.0, 10);
     old.apply(trash("v", true)).unwrap();
     old.apply(RestoreVolume {
-        volume: Selector::Id(V),
+        volume: VolumeRef::Id(V),
         name: None,
     })
     .unwrap();
@@ -714,11 +714,11 @@ fn a_volume_with_snapshots_waits_for_a_member_that_no_holder_could_eject() {
     old.configure(1, 1, &[1, 2], &[]).unwrap();
     let plain = told(&old, V);
     old.take(V, "s");
-    for (replica, sight) in [(plain, Sight::Whole), (told(&old, V), Sight::Short)] {
+    for (replica, sight) in [(plain, Coverage::Complete), (told(&old, V), Coverage::Partial)] {
         let mut new = recovered(&State::default(), 10);
         new.hear(&[1], &[&replica]);
         assert_eq!(new.sight(), sight);
         new.hear(&[2], &[&replica]);
-        assert_eq!(new.sight(), Sight::Whole);
+        assert_eq!(new.sight(), Coverage::Complete);
     }
 }

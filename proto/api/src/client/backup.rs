@@ -1,6 +1,6 @@
 //! Client side of the `Backup` RPC, which streams the leader's metadata state in pieces.
 
-use super::{Boxed, ClientError, MetaClient, error_of, lock, no_answer};
+use super::{Boxed, ClientError, MetaClient, error_of, lock, no_response};
 use crate::admin::BackupRequest;
 use crate::admin::cluster_client::ClusterClient;
 
@@ -17,7 +17,7 @@ impl MetaClient {
             loop {
                 let piece = tokio::time::timeout(self.deadline, pieces.message()).await;
                 match piece
-                    .map_err(|_| no_answer(&leader))?
+                    .map_err(|_| no_response(&leader))?
                     .map_err(|status| error_of(&status, &leader))?
                 {
                     Some(piece) => bytes.extend(piece.data),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cairn_trust::tokio_rustls::TlsConnector;
 use cairn_trust::tokio_rustls::client::TlsStream;
-use cairn_trust::{Identity, OwnKey, tls};
+use cairn_trust::{Identity, LocalKey, tls};
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
@@ -31,8 +31,8 @@ pub struct Connector(Arc<cairn_trust::rustls::ClientConfig>);
 
 impl Connector {
     /// Creates a connector whose connections authenticate with `key`.
-    pub fn new(identity: &Identity, key: &OwnKey) -> Connector {
-        Connector::from(tls::client_config(identity, key, tls::Expect::Meta))
+    pub fn new(identity: &Identity, key: &LocalKey) -> Connector {
+        Connector::from(tls::client_config(identity, key, tls::ServerIdentity::Meta))
     }
 
     /// Connects, retrying with random backoff. A server allows only a few concurrent handshakes per client address, so

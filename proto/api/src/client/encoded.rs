@@ -45,8 +45,8 @@ pub(super) fn send(
     })
 }
 
-pub(super) fn decode<T: prost::Message + Default>(answer: Bytes) -> Result<T, ClientError> {
-    T::decode(answer).map_err(|error| ClientError {
+pub(super) fn decode<T: prost::Message + Default>(response: Bytes) -> Result<T, ClientError> {
+    T::decode(response).map_err(|error| ClientError {
         code: Code::Internal,
         message: format!("the answer of a metadata server can't be read ({error}): is it of another version?"),
         outcome_unknown: true,

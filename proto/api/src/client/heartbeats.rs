@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::{Attempt, ClientError, MetaClient, encoded, lock};
 use crate::held::HeldSender;
 use crate::internal::{HeartbeatRequest, HeartbeatResponse};
-use crate::limits::{RELAY_ANSWER_MS, RELAY_FALLBACK_MS, RELAY_SHUNNED_HEARTBEATS, RELAYED_BYTES_MAX};
+use crate::limits::{RELAY_FALLBACK_MS, RELAY_SHUNNED_HEARTBEATS, RELAY_TIMEOUT_MS, RELAYED_BYTES_MAX};
 
 /// Sends the heartbeats of one node.
 #[derive(Debug, Default)]
@@ -30,10 +30,10 @@ impl Heartbeats {
         request.held = Some(self.held.changes());
         self.direct = self.direct.saturating_sub(1);
         let is_relayed = self.direct == 0 && request.encoded_len() <= RELAYED_BYTES_MAX;
-        let answer = match self.relay.take().filter(|_| is_relayed) {
+        let response = match self.relay.take().filter(|_| is_relayed) {
             None => client.heartbeat(request).await?,
             Some(relay) => match relayed(client, &relay, request.clone()).await {
-                Some(answer) => answer,
+                Some(response) => response,
                 None => {
                     self.direct = RELAY_SHUNNED_HEARTBEATS;
                     // Use a short timeout: the leader itself may be hung, and the relay attempt has already used part
@@ -48,23 +48,23 @@ impl Heartbeats {
                 }
             },
         };
-        self.held.answered(answer.held_digest);
-        self.relay = Some(answer.relay.clone()).filter(|relay| !relay.is_empty());
-        Ok(answer)
+        self.held.handle_response(response.held_digest);
+        self.relay = Some(response.relay.clone()).filter(|relay| !relay.is_empty());
+        Ok(response)
     }
 }
 
 async fn relayed(client: &MetaClient, relay: &str, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
     let request = bytes::Bytes::from(HeartbeatRequest { relay: true, ..request }.encode_to_vec());
     let send = |channel, request| encoded::send(channel, "/cairn.internal.v1.StorageNodes/Heartbeat", request);
-    let Attempt::Done(answer) = client
-        .attempt(relay, Duration::from_millis(RELAY_ANSWER_MS), &request, &send)
+    let Attempt::Done(response) = client
+        .attempt(relay, Duration::from_millis(RELAY_TIMEOUT_MS), &request, &send)
         .await
     else {
         return None;
     };
-    let answer: HeartbeatResponse = encoded::decode(answer).ok()?;
+    let response: HeartbeatResponse = encoded::decode(response).ok()?;
     // A relay hides leader changes. Without this update the node would later wait for a former leader.
-    lock(&client.shared.state).leader = Some(answer.leader.clone()).filter(|leader| !leader.is_empty());
-    Some(answer)
+    lock(&client.shared.state).leader = Some(response.leader.clone()).filter(|leader| !leader.is_empty());
+    Some(response)
 }

@@ -12,12 +12,12 @@ use crate::INCARNATION_KEY;
 use crate::internal::GetIncarnationResponse;
 
 /// Extracts the incarnation card from the gRPC metadata of a request or error response. Does not verify its signature.
-pub fn card_in(metadata: &MetadataMap) -> Option<IncarnationCard> {
+pub fn card_from_metadata(metadata: &MetadataMap) -> Option<IncarnationCard> {
     IncarnationCard::from_bytes(&metadata.get_bin(INCARNATION_KEY)?.to_bytes().ok()?)
 }
 
 /// Adds the incarnation card, if any, to the gRPC metadata of a request or error response.
-pub fn show_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
+pub fn attach_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
     if let Some(card) = card {
         metadata.insert_bin(INCARNATION_KEY, MetadataValue::from_bytes(&card.to_bytes()));
     }
@@ -31,7 +31,7 @@ impl MetaClient {
 
     /// Processes an incarnation card from any source. Adopts it if it is validly signed and newer; its server addresses
     /// are then tried too.
-    pub fn hear_of(&self, card: IncarnationCard) {
+    pub fn observe_incarnation(&self, card: IncarnationCard) {
         let mut state = lock(&self.shared.state);
         if card.replaces(
             state.incarnation.as_ref(),
@@ -43,28 +43,28 @@ impl MetaClient {
     }
 
     /// Queries every known server for its cluster incarnation, and adopts the highest. Takes at most one second.
-    pub async fn survey(&self) {
-        let mut asked = JoinSet::new();
+    pub async fn discover_incarnation(&self) {
+        let mut queries = JoinSet::new();
         for address in self.order() {
             let client = self.clone();
-            asked.spawn(async move {
+            queries.spawn(async move {
                 let send = |channel, request| encoded::send(channel, encoded::GET_INCARNATION, request);
-                if let Attempt::Done(answer) = client.attempt(&address, PAUSES.1, &Bytes::new(), &send).await
-                    && let Ok(GetIncarnationResponse { incarnation }) = encoded::decode(answer)
+                if let Attempt::Done(response) = client.attempt(&address, PAUSES.1, &Bytes::new(), &send).await
+                    && let Ok(GetIncarnationResponse { incarnation }) = encoded::decode(response)
                     && let Some(card) = IncarnationCard::from_bytes(&incarnation)
                 {
-                    client.hear_of(card);
+                    client.observe_incarnation(card);
                 }
             });
         }
-        while asked.join_next().await.is_some() {}
+        while queries.join_next().await.is_some() {}
     }
 
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        show_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
-        super::show_level(request.metadata_mut(), cairn_proto::level::FEATURE_LEVEL);
-        if self.is_checking {
+        attach_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
+        super::attach_level(request.metadata_mut(), cairn_proto::level::FEATURE_LEVEL);
+        if self.is_dry_run {
             let yes = tonic::metadata::MetadataValue::from_static("1");
             request.metadata_mut().insert(crate::CHECK_KEY, yes);
         }

@@ -11,13 +11,13 @@ use super::{MetaClient, PAUSES, encoded, lock};
 const LEVEL_KEY: &str = "cairn-level";
 
 /// Extracts the feature level from the gRPC metadata of a request or response. `None` if it is missing or invalid.
-pub fn level_in(metadata: &MetadataMap) -> Option<Level> {
+pub fn level_from_metadata(metadata: &MetadataMap) -> Option<Level> {
     let level = Level(metadata.get(LEVEL_KEY)?.to_str().ok()?.parse().ok()?);
     (level >= Level::FIRST).then_some(level)
 }
 
 /// Adds a feature level to the gRPC metadata of a request or response.
-pub fn show_level(metadata: &mut MetadataMap, level: Level) {
+pub fn attach_level(metadata: &mut MetadataMap, level: Level) {
     metadata.insert(LEVEL_KEY, level.0.into());
 }
 
@@ -38,16 +38,16 @@ impl MetaClient {
     /// The program is incompatible with every server that responds. Getting no response is not an error, because a
     /// process must be able to start while the servers are down.
     pub async fn check_level(&self) -> Result<(), LevelError> {
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         let key = self.identity().key();
         for channel in self.order().iter().filter_map(|it| self.channel(it, &key).ok()) {
-            let answer = encoded::send(channel, encoded::GET_INCARNATION, self.request(Bytes::new()));
-            asked.spawn(tokio::time::timeout(PAUSES.1, answer));
+            let response = encoded::send(channel, encoded::GET_INCARNATION, self.request(Bytes::new()));
+            queries.spawn(tokio::time::timeout(PAUSES.1, response));
         }
         let mut verdict = Ok(());
-        while let Some(ended) = asked.join_next().await {
-            if let Ok(Ok(Ok(answer))) = ended
-                && let Some(level) = level_in(answer.metadata())
+        while let Some(ended) = queries.join_next().await {
+            if let Ok(Ok(Ok(response))) = ended
+                && let Some(level) = level_from_metadata(response.metadata())
             {
                 lock(&self.shared.state).level = level;
                 verdict = FEATURE_LEVEL.check(level, "the cluster");

@@ -21,12 +21,12 @@ use std::time::Duration;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::level::Level;
-use cairn_trust::{Credential, Distrust, Identity, OwnKey, RootStep, tls};
+use cairn_trust::{Credential, Identity, LocalKey, RootStep, TrustError, tls};
 pub use connector::{ALPN, Connector};
 pub use encoded::BytesCodec;
 pub use heartbeats::Heartbeats;
-pub use incarnation::{card_in, show_card};
-pub use level::{level_in, show_level};
+pub use incarnation::{attach_card, card_from_metadata};
+pub use level::{attach_level, level_from_metadata};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -61,7 +61,7 @@ pub struct ClientError {
 impl ClientError {
     /// Returns true for authentication and authorization errors: the client's credential or the server's certificate
     /// was rejected.
-    pub fn is_about_access(&self) -> bool {
+    pub fn is_access_error(&self) -> bool {
         matches!(
             self.code,
             Code::Unauthenticated | Code::Denied | Code::ForeignCluster | Code::Impostor
@@ -75,18 +75,18 @@ pub struct MetaClient {
     shared: Arc<Shared>,
     deadline: Duration,
     attempt_timeout: Duration,
-    /// If set, calls are dry runs that change nothing: see [`check`](Self::check).
-    is_checking: bool,
+    /// If set, calls are dry runs that change nothing: see [`dry_run`](Self::dry_run).
+    is_dry_run: bool,
 }
 
 struct Shared {
     identity: Identity,
     /// Addresses configured by the operator. They are still tried, after the known members, because a server may have
     /// joined since the member list was received.
-    first: Mutex<Vec<String>>,
+    configured: Mutex<Vec<String>>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
-    wanted_diagnostics: tokio::sync::watch::Sender<Vec<String>>,
+    diagnostics_requests: tokio::sync::watch::Sender<Vec<String>>,
 }
 
 #[derive(Default)]
@@ -114,7 +114,7 @@ enum Attempt<T> {
     Done(T),
     /// The server was unreachable or could not handle the request, and nothing was applied. Carries the leader's
     /// address if the server named one.
-    Elsewhere(ClientError, Option<String>),
+    TryNextServer(ClientError, Option<String>),
     /// The request was sent, but it is unknown whether it was applied.
     Unknown(ClientError),
     /// The server returned a final error, so the call is not retried.
@@ -128,14 +128,14 @@ impl MetaClient {
         MetaClient {
             shared: Arc::new(Shared {
                 identity,
-                first: Mutex::new(endpoints.clone()),
+                configured: Mutex::new(endpoints.clone()),
                 endpoints: Mutex::new(endpoints),
                 state: Mutex::default(),
-                wanted_diagnostics: Default::default(),
+                diagnostics_requests: Default::default(),
             }),
             deadline: CALL_DEADLINE,
             attempt_timeout: ATTEMPT_TIMEOUT,
-            is_checking: false,
+            is_dry_run: false,
         }
     }
 
@@ -156,7 +156,7 @@ impl MetaClient {
     }
 
     /// Like [`with_deadline`](Self::with_deadline), but also lets a single attempt use the entire deadline.
-    pub fn with_patience(mut self, deadline: Duration) -> MetaClient {
+    pub fn with_attempt_deadline(mut self, deadline: Duration) -> MetaClient {
         (self.deadline, self.attempt_timeout) = (deadline, deadline);
         self
     }
@@ -165,12 +165,12 @@ impl MetaClient {
     ///
     /// # Errors
     /// The error that the real call would return.
-    pub async fn check<T>(
+    pub async fn dry_run<T>(
         &self,
         call: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
     ) -> Result<(), ClientError> {
         let checking = MetaClient {
-            is_checking: true,
+            is_dry_run: true,
             ..self.clone()
         };
         match call(&checking).await {
@@ -188,14 +188,14 @@ impl MetaClient {
     }
 
     /// Returns the server addresses configured by the operator.
-    pub fn listed(&self) -> Vec<String> {
-        lock(&self.shared.first).clone()
+    pub fn configured_endpoints(&self) -> Vec<String> {
+        lock(&self.shared.configured).clone()
     }
 
     /// Replaces the addresses configured by the operator. They stay in use even if the servers later report a different
     /// member list.
-    pub fn set_listed(&self, addresses: Vec<String>) {
-        lock(&self.shared.first).clone_from(&addresses);
+    pub fn set_configured_endpoints(&self, addresses: Vec<String>) {
+        lock(&self.shared.configured).clone_from(&addresses);
         self.set_endpoints(addresses);
     }
 
@@ -213,13 +213,13 @@ impl MetaClient {
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         let mut best: Option<ClusterStatus> = None;
         let mut last_error = None;
-        let mut asked = Vec::new();
+        let mut queries = Vec::new();
         let mut queue = self.endpoints();
         while let Some(address) = queue.pop() {
-            if asked.contains(&address) || asked.len() >= CHANNELS_MAX {
+            if queries.contains(&address) || queries.len() >= CHANNELS_MAX {
                 continue;
             }
-            asked.push(address.clone());
+            queries.push(address.clone());
             match self.status_of(&address).await {
                 Ok(status) if status.is_from_leader() => return Ok(status),
                 Ok(status) => {
@@ -236,7 +236,7 @@ impl MetaClient {
                     last_error = Some(error);
                 }
                 // An access error is more informative than an unreachable server, so keep it.
-                Err(error) => last_error = last_error.filter(ClientError::is_about_access).or(Some(error)),
+                Err(error) => last_error = last_error.filter(ClientError::is_access_error).or(Some(error)),
             }
         }
         best.ok_or_else(|| last_error.unwrap_or_else(no_endpoints))
@@ -245,20 +245,20 @@ impl MetaClient {
     /// Returns the cluster status as seen by the server at `address`. Makes one attempt, without retries.
     pub async fn status_of(&self, address: &str) -> Result<ClusterStatus, ClientError> {
         let channel = self.channel(address, &self.identity().key())?;
-        let answer = encoded::send(
+        let reply = encoded::send(
             channel,
             "/cairn.admin.v1.Cluster/GetStatus",
             self.request(bytes::Bytes::new()),
         );
-        match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), answer).await {
+        match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), reply).await {
             Ok(Ok(response)) => encoded::decode(response.into_inner()),
             Ok(Err(status)) => {
-                if let Some(card) = card_in(status.metadata()) {
-                    self.hear_of(card);
+                if let Some(card) = card_from_metadata(status.metadata()) {
+                    self.observe_incarnation(card);
                 }
                 Err(error_of(&status, address))
             }
-            Err(_) => Err(no_answer(address)),
+            Err(_) => Err(no_response(address)),
         }
     }
 
@@ -297,7 +297,7 @@ impl MetaClient {
                         lock(&self.shared.state).leader = Some(address);
                         return Err(error);
                     }
-                    Attempt::Elsewhere(error, leader) => {
+                    Attempt::TryNextServer(error, leader) => {
                         self.forget_leader(&address);
                         // Follow a redirect immediately, but limit the count to avoid a loop.
                         if let Some(leader) = leader.filter(|leader| *leader != address && pointed < 3) {
@@ -305,17 +305,17 @@ impl MetaClient {
                             queue.retain(|other| *other != leader);
                             queue.push(leader);
                         }
-                        only_unauthenticated_peers &= error.is_about_access();
+                        only_unauthenticated_peers &= error.is_access_error();
                         // An access error, such as from a server of another cluster, is more informative than an
                         // unreachable server.
-                        if error.code != Code::Unreachable || !last_error.is_about_access() {
+                        if error.code != Code::Unreachable || !last_error.is_access_error() {
                             last_error = error;
                         }
                     }
                     Attempt::Unknown(error) => {
                         self.forget_leader(&address);
                         (unknown, only_unauthenticated_peers) = (true, false);
-                        if !repeat || !last_error.is_about_access() {
+                        if !repeat || !last_error.is_access_error() {
                             last_error = error;
                         }
                         if !repeat {
@@ -347,12 +347,12 @@ impl MetaClient {
         let key = self.identity().key();
         let channel = match self.channel(address, &key) {
             Ok(channel) => channel,
-            Err(error) => return Attempt::Elsewhere(error, None),
+            Err(error) => return Attempt::TryNextServer(error, None),
         };
         let request = self.request(message.clone());
         match tokio::time::timeout(timeout, send(channel, request)).await {
             Ok(Ok(response)) => {
-                if let Some(level) = level_in(response.metadata()) {
+                if let Some(level) = level_from_metadata(response.metadata()) {
                     lock(&self.shared.state).level = level;
                 }
                 Attempt::Done(response.into_inner())
@@ -361,15 +361,15 @@ impl MetaClient {
                 if status.metadata().contains_key(REVOKED_KEY) {
                     self.identity().revoke([key.fingerprint]);
                 }
-                if let Some(card) = card_in(status.metadata()) {
-                    self.hear_of(card);
+                if let Some(card) = card_from_metadata(status.metadata()) {
+                    self.observe_incarnation(card);
                 }
                 classify(&status, address)
             }
             Err(_) => {
                 // Drop the connection: it may be discarding requests, for example after a network partition.
                 lock(&self.shared.state).channels.remove(address);
-                Attempt::Unknown(no_answer(address))
+                Attempt::Unknown(no_response(address))
             }
         }
     }
@@ -379,7 +379,7 @@ impl MetaClient {
         let mut queue = self.endpoints();
         let card = self.incarnation();
         for other in self
-            .listed()
+            .configured_endpoints()
             .iter()
             .chain(card.iter().flat_map(IncarnationCard::addresses))
         {
@@ -405,7 +405,7 @@ impl MetaClient {
         }
     }
 
-    fn channel(&self, address: &str, key: &OwnKey) -> Result<Channel, ClientError> {
+    fn channel(&self, address: &str, key: &LocalKey) -> Result<Channel, ClientError> {
         let mut state = lock(&self.shared.state);
         if let Some((_, channel)) = state
             .channels
@@ -440,18 +440,20 @@ fn classify<T>(status: &Status, address: &str) -> Attempt<T> {
     if metadata(CODE_KEY).is_none() {
         // The error did not come from a metadata server: the transport failed, before or after the request was sent.
         return if never_sent(status) {
-            Attempt::Elsewhere(error, None)
+            Attempt::TryNextServer(error, None)
         } else {
             Attempt::Unknown(error)
         };
     }
     match error.code {
-        Code::NotLeader => Attempt::Elsewhere(error, metadata(LEADER_KEY).map(str::to_string)),
-        Code::Busy | Code::NotReady | Code::MemberChangePending | Code::Superseded => Attempt::Elsewhere(error, None),
+        Code::NotLeader => Attempt::TryNextServer(error, metadata(LEADER_KEY).map(str::to_string)),
+        Code::Busy | Code::NotReady | Code::MemberChangePending | Code::Superseded => {
+            Attempt::TryNextServer(error, None)
+        }
         Code::Timeout => Attempt::Unknown(error),
         // The server's log has failed, so another server will soon be the leader. Compare the raw text, because unknown
         // codes also map to `Internal` and are final.
-        Code::Internal if metadata(CODE_KEY) == Some(Code::Internal.as_str()) => Attempt::Elsewhere(error, None),
+        Code::Internal if metadata(CODE_KEY) == Some(Code::Internal.as_str()) => Attempt::TryNextServer(error, None),
         _ => Attempt::Refused(error),
     }
 }
@@ -474,12 +476,12 @@ pub fn code_of(status: &Status) -> Option<Code> {
 }
 
 /// Returns a descriptive error if the call failed because this client rejected the server's certificate.
-fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
+fn certificate_error(status: &Status, address: &str) -> Option<ClientError> {
     let mut sources = std::iter::successors(status.source(), |&error| error.source());
     let error = sources.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())?;
-    let (code, message) = match tls::distrust_in(error)? {
-        Distrust::ForeignCluster { ours, theirs } => {
-            let as_the_server_says = Distrust::ForeignCluster {
+    let (code, message) = match tls::trust_error_in(error)? {
+        TrustError::ForeignCluster { ours, theirs } => {
+            let as_the_server_says = TrustError::ForeignCluster {
                 ours: *theirs,
                 theirs: *ours,
             };
@@ -501,7 +503,7 @@ fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
 }
 
 fn error_of(status: &Status, address: &str) -> ClientError {
-    if let Some(error) = distrusted(status, address) {
+    if let Some(error) = certificate_error(status, address) {
         return error;
     }
     let code = status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok());
@@ -520,7 +522,7 @@ fn error_of(status: &Status, address: &str) -> ClientError {
             code: Code::Unreachable,
             message: format!(
                 "no metadata server answers at {address} ({}): is it running, and is the address right?",
-                deepest(status)
+                root_cause(status)
             ),
             outcome_unknown: false,
         },
@@ -528,17 +530,17 @@ fn error_of(status: &Status, address: &str) -> ClientError {
 }
 
 /// Returns the message of the innermost cause: `Connection refused` is more useful than `transport error`.
-fn deepest(status: &Status) -> String {
-    let mut words = status.message().to_string();
+fn root_cause(status: &Status) -> String {
+    let mut message = status.message().to_string();
     let mut source = status.source();
     while let Some(error) = source {
-        words = error.to_string();
+        message = error.to_string();
         source = error.source();
     }
-    words
+    message
 }
 
-fn no_answer(address: &str) -> ClientError {
+fn no_response(address: &str) -> ClientError {
     ClientError {
         code: Code::Timeout,
         message: format!("the metadata server at {address} did not answer in time: is a majority of them running?"),
@@ -578,7 +580,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_nobody_there_a_call_ends_at_its_deadline_with_message() {
+    async fn call_without_servers_fails_at_its_deadline() {
         let address = cairn_testkit::addresses::unused().to_string();
         let client = client_of(vec![address.clone()]).with_deadline(Duration::from_millis(300));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
@@ -605,22 +607,22 @@ mod tests {
     /// just attaching need not give up.
     #[test]
     fn a_member_that_has_stopped_is_no_reason_to_give_up() {
-        let answer = |code: &'static str| {
+        let reply = |code: &'static str| {
             let mut status = Status::internal("stopped");
             status.metadata_mut().insert(CODE_KEY, code.parse().unwrap());
             classify::<()>(&status, "a:1")
         };
-        assert!(matches!(answer("internal"), Attempt::Elsewhere(_, None)));
-        assert!(matches!(answer("of-a-later-version"), Attempt::Refused(_)));
+        assert!(matches!(reply("internal"), Attempt::TryNextServer(_, None)));
+        assert!(matches!(reply("of-a-later-version"), Attempt::Refused(_)));
     }
 
     #[tokio::test]
-    async fn a_change_without_an_answer_is_not_repeated_and_says_that_its_outcome_is_unknown() {
+    async fn change_without_response_is_not_retried_and_reports_unknown_outcome() {
         // It takes connections and never answers.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
-            let config = tls::server_config(&Identity::new(&host().self_made(Role::Meta).unwrap()).key());
+            let config = tls::server_config(&Identity::new(&host().self_issued(Role::Meta).unwrap()).key());
             let tcp = listener.accept().await.unwrap().0;
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(tcp).await.unwrap();
             // An empty SETTINGS frame.
@@ -634,7 +636,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_servers_hide_neither_a_later_address_nor_that_it_is_of_another_cluster() {
+    async fn unresponsive_servers_hide_neither_a_later_address_nor_a_cluster_mismatch() {
         let mut listeners = Vec::new();
         for _ in 0..3 {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());

@@ -21,9 +21,9 @@ impl MetaClient {
     ) -> Result<CreateSnapshotsResponse, ClientError> {
         let began = Instant::now();
         loop {
-            let answer = self.create_snapshots(request.clone()).await?;
-            if is_done("snapshot", answer.waits_for.as_deref(), began.elapsed() >= timeout)? {
-                return Ok(answer);
+            let response = self.create_snapshots(request.clone()).await?;
+            if is_done("snapshot", response.waits_for.as_deref(), began.elapsed() >= timeout)? {
+                return Ok(response);
             }
         }
     }
@@ -39,9 +39,9 @@ impl MetaClient {
     ) -> Result<RollBackResponse, ClientError> {
         let began = Instant::now();
         loop {
-            let answer = self.roll_back(request.clone()).await?;
-            if is_done("rollback", answer.waits_for.as_deref(), began.elapsed() >= timeout)? {
-                return Ok(answer);
+            let response = self.roll_back(request.clone()).await?;
+            if is_done("rollback", response.waits_for.as_deref(), began.elapsed() >= timeout)? {
+                return Ok(response);
             }
         }
     }

@@ -38,8 +38,8 @@ impl MetaClient {
 
     /// Subscribes to the names of the processes whose diagnostics the leader requests. Updated only while this client
     /// [watches](Self::watch).
-    pub fn wanted_diagnostics(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
-        self.shared.wanted_diagnostics.subscribe()
+    pub fn diagnostics_requests(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
+        self.shared.diagnostics_requests.subscribe()
     }
 
     /// Reports this process's progress in a rotation of the root key to the leader, and installs the roots and
@@ -48,14 +48,14 @@ impl MetaClient {
         let identity = self.identity();
         let request = RefreshCredentialRequest {
             public_key: identity.key().public().0.to_vec(),
-            stored: identity.keeps_file(),
+            stored: identity.has_file_component(),
             root_step: identity.step_reached().0,
             client_id: client_id.to_vec(),
         };
-        let answer = self.refresh_credential(request).await?;
+        let response = self.refresh_credential(request).await?;
         identity.refresh(
-            &Roots::from_bytes(&answer.roots),
-            answer.certificate.map(Certificate).as_ref(),
+            &Roots::from_bytes(&response.roots),
+            response.certificate.map(Certificate).as_ref(),
         );
         Ok(())
     }
@@ -69,11 +69,11 @@ impl MetaClient {
         let mut logged = None;
         loop {
             let ended = tokio::select! {
-                (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.survey()) } => ended,
+                (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.discover_incarnation()) } => ended,
                 // Reopen the stream with the new key, so that meta learns that the key is in use.
                 _ = key.changed() => continue,
             };
-            let refusal = ended.as_ref().err().filter(|error| error.is_about_access());
+            let refusal = ended.as_ref().err().filter(|error| error.is_access_error());
             let code: Option<Code> = refusal.map(|error| error.code);
             if let Some(error) = refusal.filter(|_| logged != code) {
                 tracing::error!(code = error.code.as_str(), "{error}");
@@ -93,16 +93,16 @@ impl MetaClient {
         let open = |channel, request| async move { ClientsClient::new(channel).watch(request).await };
         let mut stream = self.call(true, known.clone(), open).await?;
         let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
-        let mut told = None;
+        let mut reported = None;
         loop {
             match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
                 Ok(Ok(Some(notice))) => {
                     // Update the roots first, because the revocation list omits keys that belong to a former root.
                     let is_behind = !self.identity().key().step.reaches(RootStep(notice.root_step));
                     let news = Some((notice.root_step, notice.root_term, self.identity().step_reached()));
-                    if (is_behind || notice.root_term != 0) && told != news {
+                    if (is_behind || notice.root_term != 0) && reported != news {
                         self.follow_root(&known.client_id).await?;
-                        told = news;
+                        reported = news;
                     }
                     self.identity()
                         .revoke(notice.revoked.iter().filter_map(|key| Fingerprint::from_slice(key)));
@@ -112,7 +112,7 @@ impl MetaClient {
                     known.revoked_count = notice.revoked_count;
                     if let Some(card) = IncarnationCard::from_bytes(&notice.incarnation) {
                         known.incarnation = card.incarnation().0;
-                        self.hear_of(card);
+                        self.observe_incarnation(card);
                     }
                     if self
                         .incarnation()
@@ -123,7 +123,7 @@ impl MetaClient {
                     }
                     self.set_endpoints(notice.members);
                     if !notice.diagnostics_wanted.is_empty() {
-                        self.shared.wanted_diagnostics.send_replace(notice.diagnostics_wanted);
+                        self.shared.diagnostics_requests.send_replace(notice.diagnostics_wanted);
                     }
                     if let Some(tasks) = tasks.filter(|_| !notice.tasks.is_empty()) {
                         // If the channel is full, the leader resends the tasks later. Tasks that this version can't

@@ -1,7 +1,7 @@
 //! Protobuf conversions for guests, claims (an export's request for a volume on behalf of a guest) and rulings (meta's
 //! responses).
 
-use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestTurn, RingPosition};
 
 use crate::{Code, admin, internal};
@@ -13,7 +13,7 @@ impl From<Guest> for admin::Guest {
             export_id: guest.export.to_string(),
             process: guest.process,
             family: guest.family.map(|family| family.to_string()),
-            description: guest.words,
+            description: guest.description,
             state: admin::GuestState::Unspecified.into(),
         }
     }
@@ -21,13 +21,13 @@ impl From<Guest> for admin::Guest {
 
 impl admin::Guest {
     /// Converts this protobuf message to a `Guest`. `None` if a field is invalid.
-    pub fn known(self) -> Option<Guest> {
+    pub fn to_guest(self) -> Option<Guest> {
         Some(Guest {
             name: self.id.parse().ok()?,
             export: self.export_id.parse().ok()?,
             process: self.process,
             family: self.family.map(|family| family.parse()).transpose().ok()?,
-            words: crate::FreeText(&self.description).to_line(),
+            description: crate::FreeText(&self.description).to_line(),
         })
     }
 }
@@ -40,7 +40,7 @@ impl internal::ClaimVolumeRequest {
             number: claim.number.0,
             client_id: claim.run.0.to_vec(),
             guest: Some(claim.guest.into()),
-            want: claim.want as u32,
+            want: claim.kind as u32,
             turn: claim.turn.0,
             holds: claim.holds,
             known_since: claim.known_since.0,
@@ -50,12 +50,12 @@ impl internal::ClaimVolumeRequest {
     }
 
     /// Converts this protobuf request to a `Claim`. `None` if a field is missing or invalid.
-    pub fn known(self) -> Option<Claim> {
+    pub fn to_claim(self) -> Option<Claim> {
         Some(Claim {
             run: ClientId(self.client_id.try_into().ok()?),
             number: ClaimNumber(self.number),
-            guest: self.guest?.known()?,
-            want: Want::from_number(self.want)?,
+            guest: self.guest?.to_guest()?,
+            kind: ClaimKind::from_number(self.want)?,
             turn: GuestTurn(self.turn),
             holds: self.holds,
             known_since: ClaimNumber(self.known_since),
@@ -69,11 +69,11 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
     fn from(ruling: Ruling) -> internal::ClaimVolumeResponse {
         let (verdict, message) = match ruling.verdict {
             Verdict::Granted => ("granted", String::new()),
-            Verdict::Beside => ("beside", String::new()),
+            Verdict::ReadAlongside => ("beside", String::new()),
             Verdict::Following => ("following", String::new()),
-            Verdict::Busy(words) => ("busy", words),
-            Verdict::Lost(words) => (Code::LostDisk.as_str(), words),
-            Verdict::Nothing => ("nothing", String::new()),
+            Verdict::Busy(reason) => ("busy", reason),
+            Verdict::Lost(reason) => (Code::LostDisk.as_str(), reason),
+            Verdict::NotGranted => ("nothing", String::new()),
         };
         internal::ClaimVolumeResponse {
             verdict: verdict.to_string(),
@@ -88,14 +88,14 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
 
 impl internal::ClaimVolumeResponse {
     /// Converts this protobuf response to a `Ruling`. `None` if the verdict is unknown to this version.
-    pub fn known(self) -> Option<Ruling> {
+    pub fn to_ruling(self) -> Option<Ruling> {
         Some(Ruling {
             verdict: match self.verdict.as_str() {
                 "granted" => Verdict::Granted,
-                "beside" => Verdict::Beside,
+                "beside" => Verdict::ReadAlongside,
                 "following" => Verdict::Following,
                 "busy" => Verdict::Busy(self.message),
-                "nothing" => Verdict::Nothing,
+                "nothing" => Verdict::NotGranted,
                 code if code == Code::LostDisk.as_str() => Verdict::Lost(self.message),
                 _ => return None,
             },

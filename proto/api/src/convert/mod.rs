@@ -6,20 +6,20 @@ mod tasks;
 
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{MEMBERS_MAX, STALE_MAX};
-use cairn_proto::marks::{Mark, Walk};
-use cairn_proto::replication::{GroupConfig, GroupPhase, Move, Origin};
+use cairn_proto::marks::{DigestRange, Mark};
+use cairn_proto::replication::{GroupConfig, GroupPhase, Move, Provenance};
 use cairn_proto::signed::ConfigProof;
 use cairn_proto::views::StampedTable;
+use cairn_proto::volume_report::VolumeReport;
 
 use crate::{admin, internal};
 
 /// Error: a device UUID in a protobuf message is not 16 bytes long. Holds the actual length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a device's UUID has {0} bytes, not 16")]
-pub struct UuidLength(pub usize);
+pub struct UuidLengthError(pub usize);
 
 impl From<DeviceId> for internal::DeviceId {
     fn from(id: DeviceId) -> internal::DeviceId {
@@ -31,10 +31,10 @@ impl From<DeviceId> for internal::DeviceId {
 }
 
 impl TryFrom<&internal::DeviceId> for DeviceId {
-    type Error = UuidLength;
+    type Error = UuidLengthError;
 
-    fn try_from(id: &internal::DeviceId) -> Result<DeviceId, UuidLength> {
-        let uuid = id.uuid[..].try_into().map_err(|_| UuidLength(id.uuid.len()))?;
+    fn try_from(id: &internal::DeviceId) -> Result<DeviceId, UuidLengthError> {
+        let uuid = id.uuid[..].try_into().map_err(|_| UuidLengthError(id.uuid.len()))?;
         Ok(DeviceId {
             uuid: DeviceUuid(uuid),
             incarnation: Incarnation(id.incarnation),
@@ -71,7 +71,7 @@ impl internal::GroupConfig {
     ///
     /// # Errors
     /// A device list is too long, a UUID is not 16 bytes long, or the proof is malformed.
-    pub fn read(&self) -> Result<GroupConfig, DecodeError> {
+    pub fn to_config(&self) -> Result<GroupConfig, DecodeError> {
         let device = |id: &internal::DeviceId| DeviceId::try_from(id).map_err(|_| DecodeError::Invalid("device"));
         let list = |ids: &[internal::DeviceId], limit| match ids.len() <= limit {
             true => ids.iter().map(device).collect(),
@@ -94,7 +94,7 @@ impl internal::GroupConfig {
                 }),
                 _ => None,
             },
-            origin: Origin {
+            origin: Provenance {
                 incarnation: ClusterIncarnation(self.incarnation),
                 found: Epoch(self.found_epoch),
                 loss_accepted: self.loss_accepted,
@@ -111,15 +111,15 @@ impl internal::Mark {
             device: Some(device.into()),
             volume_id: mark.group.volume.0,
             index: mark.group.index.0.into(),
-            above: mark.walk.map_or(0, |walk| walk.above.to_bits()),
-            cut: mark.walk.map_or(0, |walk| walk.cut.to_bits()),
+            above: mark.range.map_or(0, |walk| walk.above.to_bits()),
+            cut: mark.range.map_or(0, |walk| walk.cut.to_bits()),
             frozen: mark.frozen.to_bits(),
             digest: mark.digest.map(Vec::from).unwrap_or_default(),
         }
     }
 
     /// Converts this protobuf message to a device id and a `Mark`. `None` if the device or group is missing or invalid.
-    pub fn read(&self) -> Option<(DeviceId, Mark)> {
+    pub fn to_mark(&self) -> Option<(DeviceId, Mark)> {
         let [above, cut, frozen] = [self.above, self.cut, self.frozen].map(Version::from_bits);
         let group = GroupId {
             volume: VolumeId(self.volume_id),
@@ -127,7 +127,7 @@ impl internal::Mark {
         };
         let mark = Mark {
             group,
-            walk: (self.cut > 0).then_some(Walk { above, cut }),
+            range: (self.cut > 0).then_some(DigestRange { above, cut }),
             frozen,
             digest: self.digest[..].try_into().ok(),
         };
@@ -135,8 +135,8 @@ impl internal::Mark {
     }
 }
 
-impl From<&FoundVolume> for internal::FoundVolume {
-    fn from(found: &FoundVolume) -> internal::FoundVolume {
+impl From<&VolumeReport> for internal::FoundVolume {
+    fn from(found: &VolumeReport) -> internal::FoundVolume {
         let mut table = Vec::new();
         if let Some(stamped) = &found.table {
             stamped.encode(&mut table);
@@ -155,19 +155,19 @@ impl From<&FoundVolume> for internal::FoundVolume {
     }
 }
 
-impl TryFrom<&internal::FoundVolume> for FoundVolume {
+impl TryFrom<&internal::FoundVolume> for VolumeReport {
     type Error = DecodeError;
 
-    fn try_from(found: &internal::FoundVolume) -> Result<FoundVolume, DecodeError> {
+    fn try_from(found: &internal::FoundVolume) -> Result<VolumeReport, DecodeError> {
         let group = |group: &internal::GroupConfig| {
             let index = u8::try_from(group.index).map_err(|_| DecodeError::Invalid("group"))?;
-            Ok((GroupIndex(index), group.read()?))
+            Ok((GroupIndex(index), group.to_config()?))
         };
         // Limit the count, because each group costs a signature verification.
         if found.groups.len() > usize::from(cairn_proto::limits::GROUPS_PER_VOLUME_MAX) {
             return Err(DecodeError::Invalid("groups"));
         }
-        Ok(FoundVolume {
+        Ok(VolumeReport {
             volume: VolumeId(found.volume_id),
             sealed: Generation::new(found.sealed).ok_or(DecodeError::Invalid("generation"))?,
             descriptor: match &found.descriptor[..] {
@@ -197,7 +197,7 @@ impl From<GroupPhase> for admin::GroupPhase {
 
 impl admin::GroupPhase {
     /// Converts to the coordinator's `GroupPhase`. `None` if the value is unspecified.
-    pub fn known(self) -> Option<GroupPhase> {
+    pub fn to_phase(self) -> Option<GroupPhase> {
         match self {
             admin::GroupPhase::Unspecified => None,
             admin::GroupPhase::Sealing => Some(GroupPhase::Sealing),
@@ -249,9 +249,9 @@ mod tests {
         let mut wire = internal::DeviceId::from(id);
         assert_eq!(DeviceId::try_from(&wire), Ok(id));
         wire.uuid.pop();
-        assert_eq!(DeviceId::try_from(&wire), Err(UuidLength(15)));
+        assert_eq!(DeviceId::try_from(&wire), Err(UuidLengthError(15)));
         for phase in [GroupPhase::Sealing, GroupPhase::Waiting, GroupPhase::Serving] {
-            assert_eq!(admin::GroupPhase::from(phase).known(), Some(phase));
+            assert_eq!(admin::GroupPhase::from(phase).to_phase(), Some(phase));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
 use cairn_proto::signed::TableProof;
-use cairn_proto::tasks::{CloneOrigin, Reply, Step, Task, TaskAnswer, VolumeViews};
+use cairn_proto::tasks::{CloneOrigin, Reply, Step, Task, TaskResponse, VolumeViews};
 use cairn_proto::views::ViewTable;
 
 use crate::{admin, internal};
@@ -16,7 +16,7 @@ impl From<&VolumeViews> for internal::VolumeViews {
             table: views.table.to_bytes(),
             last_number: views.last_number.0,
             extent_bytes: views.extent_bytes,
-            untold: views.is_untold,
+            untold: views.needs_distribution,
             proof: views.proof.to_bytes(),
             rewritten: views.rewritten.get(),
         }
@@ -31,7 +31,7 @@ impl TryFrom<&internal::VolumeViews> for VolumeViews {
             table: ViewTable::from_bytes(&views.table)?,
             last_number: Layer(views.last_number),
             extent_bytes: views.extent_bytes,
-            is_untold: views.untold,
+            needs_distribution: views.untold,
             proof: match &views.proof[..] {
                 [] => Box::default(),
                 bytes => TableProof::decode(&mut Reader::new(bytes))?,
@@ -70,7 +70,7 @@ impl From<&Task> for internal::Task {
             Step::Refresh => ("refresh", None),
             Step::Prepare => ("prepare", None),
             Step::Close { hold } => ("close", hold),
-            Step::GoOn => ("go-on", None),
+            Step::Resume => ("go-on", None),
             Step::Settle => ("settle", None),
         };
         internal::Task {
@@ -99,7 +99,7 @@ impl TryFrom<&internal::Task> for Task {
                 "close" => Step::Close {
                     hold: task.hold_ms.map(|ms| Duration::from_millis(ms.into())),
                 },
-                "go-on" => Step::GoOn,
+                "go-on" => Step::Resume,
                 "settle" => Step::Settle,
                 _ => return Err(DecodeError::Invalid("step")),
             },
@@ -107,16 +107,16 @@ impl TryFrom<&internal::Task> for Task {
     }
 }
 
-impl From<&TaskAnswer> for internal::TaskAnswer {
-    fn from(answer: &TaskAnswer) -> internal::TaskAnswer {
+impl From<&TaskResponse> for internal::TaskAnswer {
+    fn from(response: &TaskResponse) -> internal::TaskAnswer {
         let saying = |reply: &str| internal::TaskAnswer {
-            volume_id: answer.volume.0,
-            generation: answer.generation.get(),
-            number: answer.number.0,
+            volume_id: response.volume.0,
+            generation: response.generation.get(),
+            number: response.number.0,
             reply: reply.to_string(),
             ..internal::TaskAnswer::default()
         };
-        match answer.reply {
+        match response.reply {
             Reply::Prepared => saying("prepared"),
             Reply::Closed => saying("closed"),
             Reply::Ready { cut, size_bytes } => internal::TaskAnswer {
@@ -124,8 +124,8 @@ impl From<&TaskAnswer> for internal::TaskAnswer {
                 size_bytes,
                 ..saying("ready")
             },
-            Reply::LetGo => saying("let-go"),
-            Reply::GivenUp { group } => internal::TaskAnswer {
+            Reply::HoldExpired => saying("let-go"),
+            Reply::Aborted { group } => internal::TaskAnswer {
                 group: group.map(|index| index.0.into()),
                 ..saying("given-up")
             },
@@ -133,29 +133,29 @@ impl From<&TaskAnswer> for internal::TaskAnswer {
     }
 }
 
-impl TryFrom<&internal::TaskAnswer> for TaskAnswer {
+impl TryFrom<&internal::TaskAnswer> for TaskResponse {
     type Error = DecodeError;
 
-    fn try_from(answer: &internal::TaskAnswer) -> Result<TaskAnswer, DecodeError> {
+    fn try_from(response: &internal::TaskAnswer) -> Result<TaskResponse, DecodeError> {
         let group = |index: u32| {
             u8::try_from(index)
                 .map(GroupIndex)
                 .map_err(|_| DecodeError::Invalid("group"))
         };
-        Ok(TaskAnswer {
-            volume: VolumeId(answer.volume_id),
-            generation: Generation::new(answer.generation).ok_or(DecodeError::Invalid("generation"))?,
-            number: Layer(answer.number),
-            reply: match answer.reply.as_str() {
+        Ok(TaskResponse {
+            volume: VolumeId(response.volume_id),
+            generation: Generation::new(response.generation).ok_or(DecodeError::Invalid("generation"))?,
+            number: Layer(response.number),
+            reply: match response.reply.as_str() {
                 "prepared" => Reply::Prepared,
                 "closed" => Reply::Closed,
                 "ready" => Reply::Ready {
-                    cut: Version::from_bits(answer.cut),
-                    size_bytes: answer.size_bytes,
+                    cut: Version::from_bits(response.cut),
+                    size_bytes: response.size_bytes,
                 },
-                "let-go" => Reply::LetGo,
-                "given-up" => Reply::GivenUp {
-                    group: answer.group.map(group).transpose()?,
+                "let-go" => Reply::HoldExpired,
+                "given-up" => Reply::Aborted {
+                    group: response.group.map(group).transpose()?,
                 },
                 _ => return Err(DecodeError::Invalid("reply")),
             },
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_and_answers_come_back_as_they_went() {
+    fn tasks_and_responses_round_trip() {
         let volume = VolumeId(1);
         let generation = Generation::MAX;
         let number = Layer(3);
@@ -178,7 +178,7 @@ mod tests {
             table: ViewTable::first().snapshot(Layer(2), cut).unwrap(),
             last_number: number,
             extent_bytes: 512,
-            is_untold: true,
+            needs_distribution: true,
             rewritten: generation,
         };
         let hold = Some(Duration::from_millis(20));
@@ -187,7 +187,7 @@ mod tests {
             Step::Prepare,
             Step::Close { hold },
             Step::Close { hold: None },
-            Step::GoOn,
+            Step::Resume,
             Step::Settle,
         ] {
             let task = Task {
@@ -204,16 +204,19 @@ mod tests {
             Reply::Prepared,
             Reply::Closed,
             Reply::Ready { cut, size_bytes: 512 },
-            Reply::LetGo,
-            Reply::GivenUp { group },
+            Reply::HoldExpired,
+            Reply::Aborted { group },
         ] {
-            let answer = TaskAnswer {
+            let response = TaskResponse {
                 volume,
                 generation,
                 number,
                 reply,
             };
-            assert_eq!(TaskAnswer::try_from(&internal::TaskAnswer::from(&answer)), Ok(answer));
+            assert_eq!(
+                TaskResponse::try_from(&internal::TaskAnswer::from(&response)),
+                Ok(response)
+            );
         }
     }
 }

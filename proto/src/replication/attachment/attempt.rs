@@ -12,7 +12,7 @@ use super::{Coordinator, Timer};
 use crate::ids::{GroupIndex, Layer, Seq, Version};
 use crate::replication::api::{Action, Outcome};
 use crate::replication::limits::HOLD_MAX;
-use crate::tasks::{Reply, Step, Task, TaskAnswer};
+use crate::tasks::{Reply, Step, Task, TaskResponse};
 use crate::time::Time;
 use crate::units::ByteSize;
 use crate::views::ViewTable;
@@ -51,7 +51,7 @@ enum Stage {
 }
 
 /// Reply that aborts an attempt and makes the leader start another one.
-const TRY_AGAIN: Reply = Reply::GivenUp { group: None };
+const TRY_AGAIN: Reply = Reply::Aborted { group: None };
 
 impl Attempts {
     /// Forbids attempts with layer numbers up to `number`, because an earlier holder may have written to these layers
@@ -75,33 +75,33 @@ impl Attempts {
 
 impl Coordinator {
     /// Executes a snapshot or view-table task from the leader. `size` is the volume size; no write has gone beyond it.
-    pub(super) fn take_task(&mut self, task: Task, size: ByteSize) {
+    pub(super) fn handle_task(&mut self, task: Task, size: ByteSize) {
         if task.generation != self.cx.holder.generation || !self.cx.is_active() {
             return;
         }
         let number = task.views.last_number;
-        self.take_views(task.views);
+        self.adopt_views(task.views);
         if number != self.cx.views.lineage.views.last_number {
             return;
         }
         if task.step != Step::Refresh {
-            self.hurry();
+            self.shorten_waits();
         }
         let ended = self.attempts.ended.filter(|(ended, _)| *ended >= number);
         match (task.step, self.attempts.open, ended) {
             (Step::Refresh | Step::Settle, ..) => {}
             (Step::Prepare, ..) => {
                 if self.check_served(number) {
-                    self.answer(number, Reply::Prepared);
+                    self.respond(number, Reply::Prepared);
                 }
             }
-            (Step::GoOn, Some(attempt), _) if attempt.stage == Stage::Holding => {
-                self.let_go();
+            (Step::Resume, Some(attempt), _) if attempt.stage == Stage::Holding => {
+                self.release_held_acks();
                 self.enter_stage(attempt, Stage::Writing, self.cx.limits.attempt_timeout);
             }
-            (_, Some(attempt), _) => self.tell_stage(attempt),
-            (_, None, Some((_, reply))) => self.answer(number, reply),
-            (Step::GoOn, None, None) => self.give_up(number, TRY_AGAIN),
+            (_, Some(attempt), _) => self.report_stage(attempt),
+            (_, None, Some((_, reply))) => self.respond(number, reply),
+            (Step::Resume, None, None) => self.abort_attempt(number, TRY_AGAIN),
             (Step::Close { hold }, None, None) => {
                 if self.check_served(number) {
                     self.close_head(number, hold, size);
@@ -121,7 +121,7 @@ impl Coordinator {
         if self.cx.now < since + self.cx.limits.attempt_timeout {
             self.attempts.waiting = Some((number, since));
         } else if !self.attempts.is_open() {
-            self.give_up(number, Reply::GivenUp { group: Some(group) });
+            self.abort_attempt(number, Reply::Aborted { group: Some(group) });
         }
         false
     }
@@ -141,11 +141,11 @@ impl Coordinator {
 
     fn close_head(&mut self, number: Layer, hold: Option<Duration>, size: ByteSize) {
         let Some(last) = self.next_cut() else {
-            return self.give_up(number, TRY_AGAIN);
+            return self.abort_attempt(number, TRY_AGAIN);
         };
         let cut = Version::new(self.cx.holder.generation, last);
         let Ok(table) = self.cx.views.table.close_head(number, cut) else {
-            return self.give_up(number, TRY_AGAIN);
+            return self.abort_attempt(number, TRY_AGAIN);
         };
         for g in self.groups.keys() {
             self.groups[g].continue_above(&mut self.cx, last);
@@ -182,14 +182,14 @@ impl Coordinator {
         };
         self.attempts.open = Some(attempt);
         self.cx.timers.set(Timer::Attempt, until);
-        self.tell_stage(attempt);
+        self.report_stage(attempt);
     }
 
-    fn tell_stage(&mut self, attempt: Attempt) {
+    fn report_stage(&mut self, attempt: Attempt) {
         match attempt.stage {
-            Stage::Holding => self.answer(attempt.number, Reply::Closed),
+            Stage::Holding => self.respond(attempt.number, Reply::Closed),
             Stage::Writing => {}
-            Stage::Ready => self.answer(attempt.number, attempt.ready()),
+            Stage::Ready => self.respond(attempt.number, attempt.ready()),
         }
     }
 
@@ -201,7 +201,7 @@ impl Coordinator {
             && (self.unready_group(attempt.cut).is_none() || self.cx.limits.early_proposal())
         {
             self.enter_stage(attempt, Stage::Ready, self.cx.limits.attempt_timeout);
-            self.cx.look_at_views_soon();
+            self.cx.schedule_view_check();
         }
     }
 
@@ -210,12 +210,12 @@ impl Coordinator {
     pub(super) fn attempt_timeout(&mut self) {
         let Some(attempt) = self.attempts.open else { return };
         match attempt.stage {
-            Stage::Holding => self.give_up(attempt.number, Reply::LetGo),
+            Stage::Holding => self.abort_attempt(attempt.number, Reply::HoldExpired),
             Stage::Writing => {
                 let group = self.unready_group(attempt.cut);
-                self.give_up(attempt.number, Reply::GivenUp { group });
+                self.abort_attempt(attempt.number, Reply::Aborted { group });
             }
-            Stage::Ready => self.cx.look_at_views_soon(),
+            Stage::Ready => self.cx.schedule_view_check(),
         }
     }
 
@@ -224,22 +224,22 @@ impl Coordinator {
         if let Some(attempt) = self.attempts.open.filter(|attempt| attempt.stage != Stage::Ready)
             && self.cx.fenced.is_none()
         {
-            self.give_up(attempt.number, TRY_AGAIN);
+            self.abort_attempt(attempt.number, TRY_AGAIN);
         }
     }
 
-    fn give_up(&mut self, number: Layer, reply: Reply) {
+    fn abort_attempt(&mut self, number: Layer, reply: Reply) {
         let is_ready = self.attempts.open.is_some_and(|attempt| attempt.stage == Stage::Ready);
         assert!(!is_ready, "attempt {number} may be committed, and is given up");
         self.end_attempt(number, reply);
-        self.answer(number, reply);
+        self.respond(number, reply);
         self.switch_table(self.cx.views.lineage.views.table.clone());
     }
 
     fn end_attempt(&mut self, number: Layer, reply: Reply) {
         (self.attempts.open, self.attempts.ended) = (None, Some((number, reply)));
         self.cx.timers.cancel(Timer::Attempt);
-        self.let_go();
+        self.release_held_acks();
     }
 
     /// Returns meta's view table plus the view of the snapshot attempt in progress. Ends the attempt if meta has
@@ -260,16 +260,16 @@ impl Coordinator {
     }
 
     /// Acknowledges the writes that were held back during a multi-volume snapshot.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn release_held_acks(&mut self) {
         for op in self.cx.held_back.take().unwrap_or_default() {
             self.cx.done(op, Ok(Outcome::Written));
         }
     }
 
-    fn answer(&mut self, number: Layer, reply: Reply) {
+    fn respond(&mut self, number: Layer, reply: Reply) {
         let volume = self.cx.holder.volume;
         let generation = self.cx.holder.generation;
-        self.cx.actions.push_back(Action::Answer(TaskAnswer {
+        self.cx.actions.push_back(Action::TaskResponse(TaskResponse {
             volume,
             generation,
             number,

@@ -10,13 +10,13 @@ use super::pauses::Pauses;
 use super::release::Release;
 use super::requests::{Purpose, Requests};
 use super::views::ViewState;
-use crate::collections::Todo;
+use crate::collections::WorkQueue;
 use crate::frame::Class;
 use crate::ids::{Generation, GroupIndex};
 use crate::message::{Holder, Message};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Outcome, RequestId};
 use crate::replication::config::{Grant, VolumeSettings};
-use crate::replication::group::Mask;
+use crate::replication::group::SlotMask;
 use crate::replication::limits::ReplicationLimits;
 use crate::time::Time;
 use crate::timers::Timers;
@@ -38,7 +38,7 @@ pub(crate) struct Context {
     /// Queue of actions for the driver to execute, in order.
     pub(crate) actions: VecDeque<Action>,
     /// Groups whose copies and comparisons may be able to continue after the current event.
-    pub(crate) touched: Todo<GroupIndex>,
+    pub(crate) touched: WorkQueue<GroupIndex>,
     /// The newer generation that took over the volume, once one has been seen.
     pub(crate) fenced: Option<Generation>,
     pub(crate) release: Release,
@@ -70,9 +70,9 @@ impl Context {
             requests: Requests::default(),
             timers: Timers::default(),
             actions: VecDeque::new(),
-            touched: Todo::default(),
+            touched: WorkQueue::default(),
             fenced: None,
-            release: Release::No,
+            release: Release::NotStarted,
             meta: MetaContact::default(),
             pace: CopyPace::default(),
             views: ViewState::default(),
@@ -83,13 +83,13 @@ impl Context {
 
     /// Returns true if configurations may be changed: the attachment is neither fenced nor being released.
     pub(crate) fn is_active(&self) -> bool {
-        self.fenced.is_none() && self.release == Release::No
+        self.fenced.is_none() && self.release == Release::NotStarted
     }
 
     /// Returns true if descriptors and configurations may be sent to members. This lasts into a release, because
     /// draining operations depend on it.
     pub(crate) fn may_inform(&self) -> bool {
-        self.fenced.is_none() && matches!(self.release, Release::No | Release::Draining)
+        self.fenced.is_none() && matches!(self.release, Release::NotStarted | Release::Draining)
     }
 
     /// Queues a notice for the owner to log.
@@ -105,11 +105,11 @@ impl Context {
         }
     }
 
-    /// Queues one message to `devices` and registers the request. `to` holds their slots, as in `Sent::to`.
+    /// Queues one message to `devices` and registers the request. `to` holds their slots, as in `SentRequest::to`.
     pub(crate) fn send(
         &mut self,
         devices: Vec<crate::ids::DeviceId>,
-        to: Mask,
+        to: SlotMask,
         class: Class,
         message: Message,
         purpose: Purpose,

@@ -5,14 +5,14 @@ use super::Coordinator;
 use super::members::MemberId;
 use super::requests::DeviceQuery;
 use crate::descriptor::Descriptor;
-use crate::found::FoundVolume;
 use crate::ids::TableNumber;
 use crate::message::{Describe, Message};
 use crate::views::{StampedTable, TableStamp};
+use crate::volume_report::VolumeReport;
 
 /// Progress of delivering the current volume descriptor to a device, on the current connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Describing {
+pub(crate) enum DescriptorSync {
     /// The descriptor has not been sent yet.
     Due,
     /// An older descriptor is in flight. The current one is sent after the response.
@@ -30,13 +30,13 @@ impl Coordinator {
     }
 
     /// Builds the holder's report about its volume for a metadata recovery (rule 66).
-    pub fn holding(&self) -> FoundVolume {
+    pub fn recovery_report(&self) -> VolumeReport {
         let views = &self.cx.views;
         let stamp = TableStamp {
             generation: self.cx.holder.generation,
             number: views.number,
         };
-        FoundVolume {
+        VolumeReport {
             volume: self.cx.holder.volume,
             sealed: self.cx.holder.generation,
             descriptor: self.descriptor().cloned(),
@@ -55,19 +55,19 @@ impl Coordinator {
 
     /// Installs a volume descriptor. If it has changed, no member counts towards quorums until it has stored the new
     /// one.
-    pub(super) fn take_descriptor(&mut self, descriptor: Box<Descriptor>) {
+    pub(super) fn set_descriptor(&mut self, descriptor: Box<Descriptor>) {
         let is_known = self.descriptor.as_ref() == Some(&descriptor);
         self.descriptor = Some(descriptor);
         if is_known || self.cx.limits.write_before_describe() {
             return;
         }
         for m in self.cx.members.keys() {
-            let describing = &mut self.cx.members[m].describing;
+            let describing = &mut self.cx.members[m].descriptor_sync;
             *describing = match *describing {
-                Describing::Due | Describing::Done => Describing::Due,
-                Describing::SentOlder | Describing::Sent => Describing::SentOlder,
+                DescriptorSync::Due | DescriptorSync::Done => DescriptorSync::Due,
+                DescriptorSync::SentOlder | DescriptorSync::Sent => DescriptorSync::SentOlder,
             };
-            self.describe(m);
+            self.send_descriptor(m);
         }
         for g in self.groups.keys() {
             self.groups[g].forget_informed();
@@ -75,19 +75,19 @@ impl Coordinator {
     }
 
     /// Sends the descriptor to a sealed device that lacks it.
-    pub(super) fn describe(&mut self, m: MemberId) {
-        let may_ask = self.cx.may_inform();
+    pub(super) fn send_descriptor(&mut self, m: MemberId) {
+        let may_send = self.cx.may_inform();
         let member = &mut self.cx.members[m];
-        if !member.sealed || member.describing != Describing::Due || !may_ask {
+        if !member.sealed || member.descriptor_sync != DescriptorSync::Due || !may_send {
             return;
         }
         let Some(descriptor) = self.descriptor.clone() else {
-            member.describing = Describing::Done;
+            member.descriptor_sync = DescriptorSync::Done;
             return;
         };
-        member.describing = Describing::Sent;
+        member.descriptor_sync = DescriptorSync::Sent;
         let holder = self.cx.holder;
-        self.cx.ask(
+        self.cx.send_to_device(
             m,
             Message::Describe(Describe { holder, descriptor }),
             DeviceQuery::Describe,
@@ -95,11 +95,11 @@ impl Coordinator {
     }
 
     /// Handles a device's confirmation that it has stored the descriptor last sent to it.
-    pub(super) fn described(&mut self, m: MemberId) {
-        let describing = &mut self.cx.members[m].describing;
+    pub(super) fn handle_described(&mut self, m: MemberId) {
+        let describing = &mut self.cx.members[m].descriptor_sync;
         *describing = match *describing {
-            Describing::Sent => Describing::Done,
-            _ => Describing::Due,
+            DescriptorSync::Sent => DescriptorSync::Done,
+            _ => DescriptorSync::Due,
         };
         self.join_groups(m);
     }

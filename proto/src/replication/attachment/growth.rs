@@ -32,7 +32,7 @@ impl Coordinator {
     }
 
     /// Processes meta's list of group configurations, and creates the groups that a resize has added.
-    pub(super) fn take_groups(&mut self, configs: Vec<GroupConfig>) {
+    pub(super) fn handle_groups(&mut self, configs: Vec<GroupConfig>) {
         if !self.cx.may_inform() {
             return;
         }
@@ -47,14 +47,14 @@ impl Coordinator {
             .into_iter()
             .take(GROUPS_PER_VOLUME_MAX.into())
             .skip(self.groups.len());
-        for config in new.take_while(|config| config.problem().is_none()) {
-            let g = GroupIndex::at(self.groups.len());
+        for config in new.take_while(|config| config.validation_error().is_none()) {
+            let g = GroupIndex::from_index(self.groups.len());
             let mut group = Group::new(&mut self.cx, g, config);
             if let Some(cut) = self.growth.last_cut.filter(|_| !self.cx.limits.new_group_below_cut()) {
                 // New writes must get versions above the last snapshot's cut (rule G2).
                 group.continue_above(&mut self.cx, cut);
             }
-            group.meet_sealed(&mut self.cx);
+            group.join_sealed_members(&mut self.cx);
             self.groups.push(group);
             self.cx.arm_health();
         }
@@ -80,7 +80,7 @@ impl Coordinator {
             return;
         }
         // A watermark proves that an earlier holder had opened the group.
-        let is_sought = |g: GroupIndex| g.place() < open || self.groups[g].has_watermark();
+        let is_sought = |g: GroupIndex| g.index() < open || self.groups[g].has_watermark();
         let is_announced = self
             .groups
             .keys()

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
-use super::describe::Describing;
+use super::describe::DescriptorSync;
 use super::requests::{DeviceQuery, Purpose};
-use super::views::Viewing;
+use super::views::ViewSync;
 use super::{Coordinator, Timer};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
@@ -17,7 +17,7 @@ use crate::ids::{CommitSeq, DeviceId, GroupIndex};
 use crate::message::{Confirm, Failed, Message, Seal};
 use crate::replication::GroupConfig;
 use crate::replication::api::{Notice, RequestId};
-use crate::replication::group::{Mask, Slot};
+use crate::replication::group::{Slot, SlotMask};
 use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
 use crate::table::{Key, Table};
 use crate::time::Time;
@@ -27,11 +27,11 @@ use crate::time::Time;
 pub(crate) struct MemberId(u32);
 
 impl Key for MemberId {
-    fn at(place: usize) -> MemberId {
+    fn from_index(place: usize) -> MemberId {
         MemberId(u32::try_from(place).expect("a volume has few devices"))
     }
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         self.0 as usize
     }
 }
@@ -44,7 +44,7 @@ pub(crate) struct Members {
     /// True if devices were added since the driver was last notified.
     pub(super) have_changed: bool,
     /// Device pairs (source, fetcher) that could not connect to each other, with the time at which to retry.
-    cut: BTreeMap<(MemberId, MemberId), Time>,
+    unreachable_pairs: BTreeMap<(MemberId, MemberId), Time>,
 }
 
 impl Members {
@@ -64,8 +64,8 @@ impl Members {
     }
 
     /// Returns true if this (source, fetcher) pair of devices recently failed to connect to each other.
-    pub(crate) fn is_cut(&self, pair: (MemberId, MemberId), now: Time) -> bool {
-        self.cut.get(&pair).is_some_and(|until| now < *until)
+    pub(crate) fn is_pair_unreachable(&self, pair: (MemberId, MemberId), now: Time) -> bool {
+        self.unreachable_pairs.get(&pair).is_some_and(|until| now < *until)
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = MemberId> + use<> {
@@ -77,7 +77,7 @@ impl Members {
     }
 
     /// Drops all read grants.
-    pub(super) fn stop(&mut self) {
+    pub(super) fn drop_grants(&mut self) {
         for member in self.table.values_mut() {
             member.grant_until = Time::ZERO;
         }
@@ -114,8 +114,8 @@ pub(crate) struct Member {
     pub(crate) refused: bool,
     /// True if the device has confirmed, on the current connection, that our generation is durable on it.
     pub(crate) sealed: bool,
-    pub(crate) describing: Describing,
-    pub(crate) viewing: Viewing,
+    pub(crate) descriptor_sync: DescriptorSync,
+    pub(crate) view_sync: ViewSync,
     /// Highest commit sequence seen from this device.
     pub(crate) commit: CommitSeq,
     /// Commit sequence that the device recovered at startup, from its last `Hello`.
@@ -131,11 +131,11 @@ pub(crate) struct Member {
     /// The in-flight `Confirm` request to this device, if any.
     pub(crate) confirming: Option<RequestId>,
     /// Latency estimate for the device's reads.
-    pub(crate) latency: Latency,
+    pub(crate) latency: LatencyEstimate,
     /// Latency estimate for the device's `Confirm` requests.
-    pub(crate) confirm_latency: Latency,
+    pub(crate) confirm_latency: LatencyEstimate,
     /// Latency estimate for the device's writes.
-    pub(crate) write_latency: Latency,
+    pub(crate) write_latency: LatencyEstimate,
     /// Time of the device's last response to a write.
     pub(crate) write_sampled: Option<Time>,
     /// Time of the last response that showed that the device's disk is making progress.
@@ -153,8 +153,8 @@ impl Member {
             since: now,
             refused: false,
             sealed: false,
-            describing: Describing::Due,
-            viewing: Viewing::default(),
+            descriptor_sync: DescriptorSync::Due,
+            view_sync: ViewSync::default(),
             commit: CommitSeq(0),
             recovered: None,
             grant_until: Time::ZERO,
@@ -162,9 +162,9 @@ impl Member {
             can_fetch: false,
             confirmed: None,
             confirming: None,
-            latency: Latency::default(),
-            confirm_latency: Latency::default(),
-            write_latency: Latency::default(),
+            latency: LatencyEstimate::default(),
+            confirm_latency: LatencyEstimate::default(),
+            write_latency: LatencyEstimate::default(),
             write_sampled: None,
             progressed: Time::ZERO,
         }
@@ -175,7 +175,7 @@ impl Member {
     ///
     /// After a restart the *recovered* sequence is compared. The current one could hide the loss, because the device
     /// may have committed for other clients since.
-    pub(crate) fn hello(&mut self, commit: CommitSeq, recovered: CommitSeq) -> Option<CommitSeq> {
+    pub(crate) fn handle_hello(&mut self, commit: CommitSeq, recovered: CommitSeq) -> Option<CommitSeq> {
         let expected = self.commit;
         let has = match self.recovered {
             Some(before) if before != recovered => recovered,
@@ -198,7 +198,7 @@ impl Member {
     }
 
     /// Records a write response that arrived after the latency `took`.
-    pub(crate) fn wrote(&mut self, now: Time, took: Duration) {
+    pub(crate) fn record_write(&mut self, now: Time, took: Duration) {
         self.write_latency.sample(took);
         self.write_sampled = Some(now);
     }
@@ -209,7 +209,7 @@ impl Member {
 
     /// Returns true if the device confirms our generation for a read that started at request id `began`: by a valid
     /// read grant, or by a response to that or a later request (rule 17).
-    pub(crate) fn vouches(&self, now: Time, began: RequestId) -> bool {
+    pub(crate) fn confirms_generation(&self, now: Time, began: RequestId) -> bool {
         self.has_grant(now) || self.confirmed.is_some_and(|confirmed| confirmed >= began)
     }
 
@@ -220,12 +220,12 @@ impl Member {
 
 /// Moving estimate of a member's response time: mean and mean deviation.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyEstimate {
     mean_ns: u64,
     deviation_ns: u64,
 }
 
-impl Latency {
+impl LatencyEstimate {
     pub(crate) fn sample(&mut self, took: Duration) {
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX / 16);
         if self.mean_ns == 0 {
@@ -238,7 +238,7 @@ impl Latency {
     }
 
     /// Raises the mean to at least `span`, the time for which a request has gone without a response.
-    pub(crate) fn silent_for(&mut self, span: Duration) {
+    pub(crate) fn record_no_response(&mut self, span: Duration) {
         self.mean_ns = self
             .mean_ns
             .max(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX / 16));
@@ -266,29 +266,29 @@ impl Latency {
 
 impl Context {
     /// Logs the error message of a device that rejected a request.
-    pub(crate) fn refused(&mut self, m: MemberId, words: String) {
+    pub(crate) fn log_refusal(&mut self, m: MemberId, message: String) {
         let device = self.members[m].device;
-        self.notice(Notice::Refused { device, words });
+        self.notice(Notice::Refused { device, message });
     }
 
     /// Sends a device-level request, one that is not specific to a group.
-    pub(super) fn ask(&mut self, m: MemberId, message: Message, ask: DeviceQuery) -> RequestId {
+    pub(super) fn send_to_device(&mut self, m: MemberId, message: Message, query: DeviceQuery) -> RequestId {
         let devices = vec![self.members[m].device];
         self.send(
             devices,
-            Mask::one(Slot::default()),
+            SlotMask::one(Slot::default()),
             Class::Guest,
             message,
-            Purpose::Device(m, ask),
+            Purpose::Device(m, query),
         )
     }
 
     /// Records that a (source, fetcher) pair of members could not connect, so that no fetch between them is requested
     /// for a while. If too many pairs are recorded, the one that expires first is dropped.
-    pub(crate) fn note_cut(&mut self, pair: (MemberId, MemberId), failed: &Failed) {
+    pub(crate) fn mark_pair_unreachable(&mut self, pair: (MemberId, MemberId), failed: &Failed) {
         let now = self.now;
         let pause = self.limits.fetch_pause;
-        let cut = &mut self.members.cut;
+        let cut = &mut self.members.unreachable_pairs;
         let known = cut.insert(pair, now + pause);
         if cut.len() > CUT_PAIRS_MAX {
             let first = cut.iter().min_by_key(|(pair, until)| (**until, **pair));
@@ -299,7 +299,7 @@ impl Context {
             self.notice(Notice::NotFetched {
                 device: self.members[pair.1].device,
                 from: self.members[pair.0].device,
-                words: failed.words.clone(),
+                message: failed.message.clone(),
             });
         }
     }
@@ -309,13 +309,13 @@ impl Context {
             named_in: self.members[m].named_in.clone(),
             ..Seal::new(self.grant.capability)
         };
-        self.ask(m, Message::Seal(seal), DeviceQuery::Seal);
+        self.send_to_device(m, Message::Seal(seal), DeviceQuery::Seal);
     }
 
     /// Sends a `Confirm` request, to check that the device still serves our generation.
     pub(crate) fn confirm(&mut self, m: MemberId) {
         let message = Message::Confirm(Confirm { holder: self.holder });
-        self.members[m].confirming = Some(self.ask(m, message, DeviceQuery::Confirm));
+        self.members[m].confirming = Some(self.send_to_device(m, message, DeviceQuery::Confirm));
     }
 
     /// Schedules a retry of the requests that a connected device has rejected.
@@ -335,7 +335,7 @@ impl Coordinator {
     }
 
     /// Handles a new connection to a device: checks it for lost commits, then sends it a `Seal`.
-    pub(super) fn connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
+    pub(super) fn handle_connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
         let member = &mut self.cx.members[m];
@@ -345,21 +345,21 @@ impl Coordinator {
         if !self.cx.is_active() {
             return;
         }
-        if let Some(expected) = self.cx.members[m].hello(commit, recovered) {
+        if let Some(expected) = self.cx.members[m].handle_hello(commit, recovered) {
             let found = commit.min(recovered);
-            self.cx.notice(Notice::Forgot {
+            self.cx.notice(Notice::LostCommits {
                 device,
                 expected,
                 found,
             });
-            self.forgot(m);
+            self.handle_lost_commits(m);
         }
         self.cx.seal(m);
     }
 
     /// Sends a new capability to all connected devices in another `Seal` (rule 50). They stay sealed and joined
     /// meanwhile.
-    pub(super) fn show_capability(&mut self, capability: Capability) {
+    pub(super) fn send_capability(&mut self, capability: Capability) {
         assert_eq!(capability.generation, self.cx.grant.generation);
         self.cx.grant.capability = capability;
         for m in self.cx.members.keys() {
@@ -370,17 +370,17 @@ impl Coordinator {
     }
 
     /// Handles a device's confirmation that our generation is durable on it. Only now may it join its groups.
-    pub(super) fn sealed(&mut self, m: MemberId) {
+    pub(super) fn handle_sealed(&mut self, m: MemberId) {
         if self.cx.fenced.is_some() {
             return;
         }
         self.cx.members[m].sealed = true;
-        self.bring_table(m);
-        self.describe(m);
+        self.ensure_table_sent(m);
+        self.send_descriptor(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_sealed(&mut self.cx, slot);
         }
-        self.watch();
+        self.schedule_health_check();
     }
 
     /// Retries the seal or join requests that a device has rejected.
@@ -391,7 +391,7 @@ impl Coordinator {
         }
         if !member.sealed {
             let is_seal = |purpose| purpose == Purpose::Device(m, DeviceQuery::Seal);
-            if !self.cx.requests.is_asked(is_seal) {
+            if !self.cx.requests.is_in_flight(is_seal) {
                 self.cx.seal(m);
             }
             return;
@@ -402,22 +402,22 @@ impl Coordinator {
     /// Sends a sealed device any state it lacks: first the view table and the descriptor, then the configurations of
     /// its groups.
     pub(super) fn join_groups(&mut self, m: MemberId) {
-        self.bring_table(m);
-        self.describe(m);
+        self.ensure_table_sent(m);
+        self.send_descriptor(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].join(&mut self.cx, slot);
         }
     }
 
     /// Notifies a device's groups that it has lost writes that it had acknowledged (rule 27).
-    pub(super) fn forgot(&mut self, m: MemberId) {
+    pub(super) fn handle_lost_commits(&mut self, m: MemberId) {
         for (group, slot) in self.groups_of(m) {
-            self.groups[group].member_forgot(&mut self.cx, slot);
+            self.groups[group].member_lost_commits(&mut self.cx, slot);
         }
     }
 
     /// Completes reads that were waiting for this device to confirm our generation.
-    pub(super) fn member_vouched(&mut self, m: MemberId) {
+    pub(super) fn handle_member_confirmed(&mut self, m: MemberId) {
         if !self.cx.may_hold_reads {
             return;
         }
@@ -429,7 +429,7 @@ impl Coordinator {
     }
 
     /// Handles a connection attempt to a device that failed immediately.
-    pub(super) fn unreachable(&mut self, device: DeviceId) {
+    pub(super) fn handle_unreachable(&mut self, device: DeviceId) {
         let Some(m) = self.cx.members.find(device) else { return };
         let member = &mut self.cx.members[m];
         if member.connected || std::mem::replace(&mut member.refused, true) {
@@ -441,7 +441,7 @@ impl Coordinator {
     }
 
     /// Records a device's card, which other devices need to fetch from it, and whether it supports `Fetch`.
-    pub(super) fn located(&mut self, device: DeviceId, card: Option<Arc<DeviceCard>>, can_fetch: bool) {
+    pub(super) fn handle_located(&mut self, device: DeviceId, card: Option<Arc<DeviceCard>>, can_fetch: bool) {
         if let Some(m) = self.cx.members.find(device) {
             self.cx.members[m].card = card.filter(|card| card.device() == device);
             self.cx.members[m].can_fetch = can_fetch;
@@ -449,7 +449,7 @@ impl Coordinator {
     }
 
     /// Handles the loss of the connection to a device.
-    pub(super) fn disconnected(&mut self, device: DeviceId) {
+    pub(super) fn handle_disconnected(&mut self, device: DeviceId) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
         let member = &mut self.cx.members[m];
@@ -461,8 +461,8 @@ impl Coordinator {
     /// Marks a device as unusable until it is sealed and joined again, and abandons its in-flight requests.
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
-        self.cx.members[m].describing = Describing::Due;
-        self.cx.members[m].viewing.forget();
+        self.cx.members[m].descriptor_sync = DescriptorSync::Due;
+        self.cx.members[m].view_sync.forget();
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_unjoined(slot);
         }
@@ -481,36 +481,36 @@ mod tests {
     #[test]
     fn a_device_that_forgot_is_noticed_even_if_it_has_committed_for_others_since() {
         let mut member = Member::new(DeviceId::default(), Time::ZERO);
-        assert_eq!(member.hello(CommitSeq(40), CommitSeq(10)), None);
+        assert_eq!(member.handle_hello(CommitSeq(40), CommitSeq(10)), None);
         member.saw_commit(CommitSeq(100));
         assert_eq!(
-            member.hello(CommitSeq(120), CommitSeq(10)),
+            member.handle_hello(CommitSeq(120), CommitSeq(10)),
             None,
             "it has not restarted"
         );
         assert_eq!(
-            member.hello(CommitSeq(125), CommitSeq(120)),
+            member.handle_hello(CommitSeq(125), CommitSeq(120)),
             None,
             "it recovered everything"
         );
         assert_eq!(
-            member.hello(CommitSeq(200), CommitSeq(90)),
+            member.handle_hello(CommitSeq(200), CommitSeq(90)),
             Some(CommitSeq(125)),
             "it recovered less than it had answered with"
         );
-        assert_eq!(member.hello(CommitSeq(150), CommitSeq(90)), Some(CommitSeq(200)));
+        assert_eq!(member.handle_hello(CommitSeq(150), CommitSeq(90)), Some(CommitSeq(200)));
     }
 
     #[test]
     fn hedging_follows_what_was_measured() {
         let limits = ReplicationLimits::DEFAULT;
-        let mut latency = Latency::default();
+        let mut latency = LatencyEstimate::default();
         assert_eq!(latency.hedge_after(&limits), limits.hedge_max);
         for _ in 0..100 {
             latency.sample(Duration::from_millis(10));
         }
         assert!(latency.hedge_after(&limits) < Duration::from_millis(15));
-        latency.silent_for(Duration::from_secs(5));
+        latency.record_no_response(Duration::from_secs(5));
         assert_eq!(latency.hedge_after(&limits), limits.hedge_max);
     }
 }

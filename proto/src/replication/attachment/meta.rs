@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::context::Context;
 use super::{Coordinator, Timer};
 use crate::ids::{Generation, GroupIndex};
-use crate::replication::api::{Action, MetaQuery, MetaTold};
+use crate::replication::api::{Action, MetaQuery, MetaQueryResult};
 use crate::replication::group::Step;
 use crate::time::Time;
 
@@ -13,7 +13,7 @@ use crate::time::Time;
 #[derive(Default)]
 pub(crate) struct MetaContact {
     /// True if the group configurations should be queried from meta.
-    pub(crate) is_wanted: bool,
+    pub(crate) needs_refresh: bool,
     /// False only if no group has a configuration change in progress. Avoids scanning all groups on every event.
     pub(crate) may_change: bool,
     /// Time of meta's last response; `None` if the last request got none.
@@ -22,16 +22,16 @@ pub(crate) struct MetaContact {
 
 /// The in-flight request to meta, and the backoff before the next one.
 #[derive(Default)]
-pub(super) struct Questions {
-    open: Option<Question>,
+pub(super) struct MetaRequests {
+    open: Option<PendingMetaQuery>,
     retry_at: Time,
     pause: Duration,
 }
 
 #[derive(PartialEq, Eq, Debug)]
-enum Question {
+enum PendingMetaQuery {
     /// A request that is answered with the current group configurations.
-    Look,
+    GetConfigs,
     /// A request to commit configuration changes of these groups.
     Change(Vec<GroupIndex>),
 }
@@ -46,29 +46,31 @@ impl Context {
 
 impl Coordinator {
     /// Sends the next request to meta, if one is needed and none is in flight.
-    pub(super) fn ask_meta(&mut self) {
+    pub(super) fn send_meta_request(&mut self) {
         self.cx.meta.may_change = self.cx.meta.may_change && self.groups.values().any(|group| group.is_changing());
-        let is_idle = self.questions.open.is_none() && self.cx.is_active();
-        let wants = || self.cx.meta.is_wanted || self.cx.views.amendment.is_some() || self.cx.meta.may_change;
-        if !is_idle || self.cx.now < self.questions.retry_at || !wants() {
+        let is_idle = self.meta_requests.open.is_none() && self.cx.is_active();
+        let wants = || self.cx.meta.needs_refresh || self.cx.views.amendment.is_some() || self.cx.meta.may_change;
+        if !is_idle || self.cx.now < self.meta_requests.retry_at || !wants() {
             return;
         }
-        let mut asked = self.groups_at(Step::Unknown);
-        if asked.is_empty() {
-            asked = self.groups_at(Step::Wanted);
-            asked.iter().for_each(|g| self.groups[*g].ask_left(&mut self.cx));
-            asked.retain(|g| self.groups[*g].is_ready(&self.cx));
+        let mut to_propose = self.groups_at(Step::Unknown);
+        if to_propose.is_empty() {
+            to_propose = self.groups_at(Step::Planned);
+            to_propose
+                .iter()
+                .for_each(|g| self.groups[*g].ping_remaining(&mut self.cx));
+            to_propose.retain(|g| self.groups[*g].is_ready(&self.cx));
         }
-        if !asked.is_empty() {
-            let changes = asked.iter().map(|g| self.groups[*g].propose(&self.cx)).collect();
-            self.questions.open = Some(Question::Change(asked));
+        if !to_propose.is_empty() {
+            let changes = to_propose.iter().map(|g| self.groups[*g].propose(&self.cx)).collect();
+            self.meta_requests.open = Some(PendingMetaQuery::Change(to_propose));
             self.cx.actions.push_back(Action::Meta(MetaQuery::Change(changes)));
         } else if let Some(amendment) = self.cx.views.amendment.take() {
-            self.questions.open = Some(Question::Look);
+            self.meta_requests.open = Some(PendingMetaQuery::GetConfigs);
             self.cx.actions.push_back(Action::Meta(MetaQuery::Amend(amendment)));
-        } else if std::mem::take(&mut self.cx.meta.is_wanted) {
-            self.questions.open = Some(Question::Look);
-            self.cx.actions.push_back(Action::Meta(MetaQuery::Look));
+        } else if std::mem::take(&mut self.cx.meta.needs_refresh) {
+            self.meta_requests.open = Some(PendingMetaQuery::GetConfigs);
+            self.cx.actions.push_back(Action::Meta(MetaQuery::GetConfigs));
         }
     }
 
@@ -81,60 +83,64 @@ impl Coordinator {
     }
 
     /// Handles meta's response, or the report that meta was unreachable.
-    pub(super) fn meta_told(&mut self, told: MetaTold) {
-        let Some(question) = self.questions.open.take() else {
+    pub(super) fn handle_meta_response(&mut self, response: MetaQueryResult) {
+        let Some(pending) = self.meta_requests.open.take() else {
             return;
         };
         if self.cx.fenced.is_some() {
             return;
         }
-        match told {
-            MetaTold::Unreachable => return self.meta_unreachable(question),
-            MetaTold::Superseded(seen) => return self.superseded(seen),
-            MetaTold::Looked { generation, .. } if generation > self.cx.holder.generation => {
+        match response {
+            MetaQueryResult::Unreachable => return self.meta_unreachable(pending),
+            MetaQueryResult::Superseded(seen) => return self.superseded(seen),
+            MetaQueryResult::Configs { generation, .. } if generation > self.cx.holder.generation => {
                 return self.superseded(generation);
             }
-            MetaTold::Looked { groups, .. } => {
-                self.meta_answered();
+            MetaQueryResult::Configs { groups, .. } => {
+                self.note_meta_response();
                 for (g, config) in self.groups.keys().zip(groups) {
-                    self.groups[g].config_told(&mut self.cx, config);
+                    self.groups[g].handle_config(&mut self.cx, config);
                 }
             }
-            MetaTold::Changed(outcomes) => {
-                self.meta_answered();
-                let Question::Change(asked) = question else { return };
-                if asked.len() != outcomes.len() {
-                    return self.meta_unreachable(Question::Change(asked));
+            MetaQueryResult::Changed(outcomes) => {
+                self.note_meta_response();
+                let PendingMetaQuery::Change(to_propose) = pending else {
+                    return;
+                };
+                if to_propose.len() != outcomes.len() {
+                    return self.meta_unreachable(PendingMetaQuery::Change(to_propose));
                 }
-                for (g, outcome) in asked.into_iter().zip(outcomes) {
-                    self.groups[g].change_answered(&mut self.cx, outcome);
+                for (g, outcome) in to_propose.into_iter().zip(outcomes) {
+                    self.groups[g].handle_change_outcome(&mut self.cx, outcome);
                 }
             }
         }
         for g in self.groups.keys() {
-            self.groups[g].meta_answered(&mut self.cx);
+            self.groups[g].resume_after_meta(&mut self.cx);
         }
     }
 
-    fn meta_answered(&mut self) {
+    fn note_meta_response(&mut self) {
         self.cx.meta.seen = Some(self.cx.now);
-        self.questions.pause = Duration::ZERO;
+        self.meta_requests.pause = Duration::ZERO;
     }
 
-    fn meta_unreachable(&mut self, question: Question) {
+    fn meta_unreachable(&mut self, pending: PendingMetaQuery) {
         let limits = &self.cx.limits;
-        let questions = &mut self.questions;
-        questions.pause = (questions.pause * 2).clamp(limits.meta_retry_min, limits.meta_retry_max);
-        questions.retry_at = self.cx.now + questions.pause;
-        self.cx.timers.set(Timer::Meta, questions.retry_at);
+        let meta_requests = &mut self.meta_requests;
+        meta_requests.pause = (meta_requests.pause * 2).clamp(limits.meta_retry_min, limits.meta_retry_max);
+        meta_requests.retry_at = self.cx.now + meta_requests.pause;
+        self.cx.timers.set(Timer::Meta, meta_requests.retry_at);
         self.cx.meta.seen = None;
-        match question {
-            Question::Look => self.cx.meta.is_wanted = true,
-            Question::Change(asked) => asked.into_iter().for_each(|g| self.groups[g].outcome_unknown()),
+        match pending {
+            PendingMetaQuery::GetConfigs => self.cx.meta.needs_refresh = true,
+            PendingMetaQuery::Change(to_propose) => {
+                to_propose.into_iter().for_each(|g| self.groups[g].outcome_unknown())
+            }
         }
         for g in self.groups.keys() {
             // A planned change makes writes wait for two quorums, which is too costly while meta is unreachable.
-            self.groups[g].give_change_up(&mut self.cx);
+            self.groups[g].abandon_change(&mut self.cx);
         }
     }
 

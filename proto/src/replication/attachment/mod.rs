@@ -24,7 +24,7 @@ mod views;
 use self::attempt::Attempts;
 use self::context::Context;
 use self::growth::Growth;
-use self::meta::Questions;
+use self::meta::MetaRequests;
 use super::api::{Action, Event, GroupStatus, Notice, OpError, OpToken, Operation, Renewal};
 use super::config::{Grant, GroupConfig, VolumeSettings};
 use super::group::Group;
@@ -61,7 +61,7 @@ use crate::time::Time;
 /// A write from start to end:
 /// 1. `Event::Submit` routes the operation to the group that stores its chunk.
 /// 2. The group assigns the next version, and emits `Action::Send` to its in-sync and joining members.
-/// 3. Each `Durable` response arrives as `Event::Answer`, and is routed back to the group by its request id.
+/// 3. Each `Durable` response arrives as `Event::Response`, and is routed back to the group by its request id.
 /// 4. Once a write quorum of in-sync members has responded, `Action::Done` completes the operation. A member that
 ///    misses the write is caught up later by copying.
 ///
@@ -72,7 +72,7 @@ pub struct Coordinator {
     groups: Table<GroupIndex, Group>,
     descriptor: Option<Box<Descriptor>>,
     /// The in-flight request to meta, and the retry backoff.
-    questions: Questions,
+    meta_requests: MetaRequests,
     attempts: Attempts,
     growth: Growth,
     /// Group whose invariants were most recently checked in the round-robin rotation.
@@ -106,11 +106,11 @@ pub(crate) enum Timer {
 }
 
 impl Key for GroupIndex {
-    fn at(place: usize) -> GroupIndex {
+    fn from_index(place: usize) -> GroupIndex {
         GroupIndex(u8::try_from(place).expect("a volume has few groups"))
     }
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         self.0.into()
     }
 }
@@ -128,7 +128,7 @@ impl Coordinator {
         if !(stripes..=GROUPS_PER_VOLUME_MAX.into()).contains(&groups.len()) {
             return Err("there is not one configuration for each group");
         }
-        if let Some(problem) = groups.iter().find_map(GroupConfig::problem) {
+        if let Some(problem) = groups.iter().find_map(GroupConfig::validation_error) {
             return Err(problem);
         }
         if settings.quorums.write_quorum == 0 || grant.capability.generation != grant.generation {
@@ -138,7 +138,7 @@ impl Coordinator {
             cx: Context::new(settings, grant, limits),
             groups: Table::default(),
             descriptor: None,
-            questions: Questions::default(),
+            meta_requests: MetaRequests::default(),
             attempts: Attempts::default(),
             growth: Growth {
                 open: stripes,
@@ -165,8 +165,8 @@ impl Coordinator {
     }
 
     /// Returns true if any group's configuration lists `device`. If none does, the device has been replaced.
-    pub fn names(&self, device: DeviceId) -> bool {
-        self.groups.values().any(|group| group.names(device))
+    pub fn is_configured(&self, device: DeviceId) -> bool {
+        self.groups.values().any(|group| group.has_device(device))
     }
 
     /// Returns true if a newer attachment has taken over the volume.
@@ -194,35 +194,35 @@ impl Coordinator {
                 device,
                 commit,
                 recovered,
-            } => self.connected(device, commit, recovered),
-            Event::Disconnected { device } => self.disconnected(device),
-            Event::Answer {
+            } => self.handle_connected(device, commit, recovered),
+            Event::Disconnected { device } => self.handle_disconnected(device),
+            Event::Response {
                 device,
                 request,
                 grant,
                 message,
-            } => about = self.answered(device, request, grant, message),
-            Event::Unreachable { device } => self.unreachable(device),
+            } => about = self.handle_response(device, request, grant, message),
+            Event::Unreachable { device } => self.handle_unreachable(device),
             Event::Damaged { device, group, runs } => {
                 let member = self.cx.members.find(device).filter(|_| self.cx.fenced.is_none());
-                if let Some(member) = member.filter(|_| group.place() < self.groups.len()) {
-                    self.groups[group].told_damaged(&mut self.cx, member, &runs);
+                if let Some(member) = member.filter(|_| group.index() < self.groups.len()) {
+                    self.groups[group].handle_damage_report(&mut self.cx, member, &runs);
                 }
             }
             Event::Located {
                 device,
                 card,
                 can_fetch,
-            } => self.located(device, card, can_fetch),
-            Event::Capability(capability) => self.show_capability(capability),
-            Event::Descriptor(descriptor) => self.take_descriptor(descriptor),
-            Event::Groups(configs) => self.take_groups(configs),
-            Event::Lineage(incarnation, lineage) => self.take_lineage(incarnation, lineage),
-            Event::Task(task, size) => self.take_task(task, size),
+            } => self.handle_located(device, card, can_fetch),
+            Event::Capability(capability) => self.send_capability(capability),
+            Event::Descriptor(descriptor) => self.set_descriptor(descriptor),
+            Event::Groups(configs) => self.handle_groups(configs),
+            Event::Lineage(incarnation, lineage) => self.apply_lineage(incarnation, lineage),
+            Event::Task(task, size) => self.handle_task(task, size),
             Event::Origin { read, blocks } => self.groups[read.group].origin_read(&mut self.cx, read, blocks),
-            Event::Look => self.cx.meta.is_wanted = true,
+            Event::ConfigsChanged => self.cx.meta.needs_refresh = true,
             Event::Pace(pace) => self.set_pace(pace),
-            Event::Meta(told) => self.meta_told(told),
+            Event::Meta(response) => self.handle_meta_response(response),
             Event::Submit { op, operation } => {
                 assert!(!self.cx.release.has_begun(), "submitted after the release");
                 about = self.submit(op, operation);
@@ -240,11 +240,11 @@ impl Coordinator {
                 Timer::Hedge(g) => self.groups[g].hedge_reads(&mut self.cx),
                 Timer::Member(m) => self.retry_member(m),
                 Timer::Group(g) => self.groups[g].retry(&mut self.cx),
-                Timer::Timeout(g) => self.groups[g].timeout_over(&mut self.cx),
-                Timer::Early(g) => self.groups[g].look_at_early(&mut self.cx),
-                Timer::Health => self.look_at_members(),
+                Timer::Timeout(g) => self.groups[g].handle_member_timeout(&mut self.cx),
+                Timer::Early(g) => self.groups[g].handle_early_timer(&mut self.cx),
+                Timer::Health => self.check_member_health(),
                 Timer::Meta => {}
-                Timer::Views => self.look_at_views(),
+                Timer::Views => self.check_views(),
                 Timer::Attempt => self.attempt_timeout(),
                 Timer::Pace => self.pace_changed(),
             }
@@ -279,7 +279,7 @@ impl Coordinator {
             self.groups[g].catch_up(&mut self.cx);
         }
         self.check_ready();
-        self.ask_meta();
+        self.send_meta_request();
         if std::mem::take(&mut self.cx.members.have_changed) {
             self.cx.actions.push_back(Action::Devices);
         }
@@ -291,7 +291,7 @@ impl Coordinator {
     /// Returns the group if it is open.
     fn submit(&mut self, op: OpToken, operation: Operation) -> Option<GroupIndex> {
         let g = self.cx.settings.layout.group_of(operation.range().chunk());
-        let is_open = g.place() < self.growth.open;
+        let is_open = g.index() < self.growth.open;
         if self.cx.fenced.is_some() && !self.cx.limits.ignore_fenced() {
             self.cx.done(op, Err(OpError::Fenced));
         } else if is_open {
@@ -303,35 +303,35 @@ impl Coordinator {
     }
 
     /// Shortens every group's wait for missing members, because a caller is waiting until all groups are served.
-    fn hurry(&mut self) {
-        self.groups.values_mut().for_each(Group::hurry);
+    fn shorten_waits(&mut self) {
+        self.groups.values_mut().for_each(Group::shorten_waits);
     }
 
     /// Checks the health of all members.
-    fn look_at_members(&mut self) {
-        self.note_silence();
+    fn check_member_health(&mut self) {
+        self.flag_unresponsive();
         for g in self.groups.keys() {
-            self.groups[g].look_at_members(&mut self.cx);
+            self.groups[g].check_member_health(&mut self.cx);
         }
-        self.watch();
+        self.schedule_health_check();
     }
 
     /// Schedules another health check if any group has a member that needs monitoring.
-    fn watch(&mut self) {
-        if self.groups.values().any(|group| group.is_watching(&self.cx)) {
+    fn schedule_health_check(&mut self) {
+        if self.groups.values().any(|group| group.needs_health_check(&self.cx)) {
             self.cx.arm_health();
         }
     }
 
     /// Flags members that have left a list or copy-source request unanswered for longer than `source_timeout`.
-    fn note_silence(&mut self) {
+    fn flag_unresponsive(&mut self) {
         let late = self.cx.requests.late(self.cx.now, self.cx.limits.source_timeout);
         for g in self.groups.keys() {
-            self.groups[g].forgive_silence(&mut self.cx);
+            self.groups[g].clear_unresponsive(&mut self.cx);
         }
         for (_, sent) in late {
-            if let requests::Purpose::Group(g, ask) = sent.purpose {
-                self.groups[g].note_silence(&mut self.cx, ask, sent.to, sent.at);
+            if let requests::Purpose::Group(g, query) = sent.purpose {
+                self.groups[g].flag_unresponsive(&mut self.cx, query, sent.to, sent.at);
             }
         }
     }
@@ -341,7 +341,7 @@ impl Coordinator {
         if self.cx.fenced.is_some() || self.cx.limits.ignore_fenced() {
             return;
         }
-        self.let_go();
+        self.release_held_acks();
         self.cx.fenced = Some(seen);
         self.cx.notice(Notice::Fenced { seen });
         self.cx.requests.clear();
@@ -350,7 +350,7 @@ impl Coordinator {
             self.groups[g].end(&mut self.cx, OpError::Fenced);
         }
         self.submit_waiting();
-        self.cx.members.stop();
+        self.cx.members.drop_grants();
     }
 
     /// Asserts the invariants that hold between events. After an event for a single group, checks that group and one
@@ -364,7 +364,7 @@ impl Coordinator {
             None => self.groups.values().for_each(|group| group.check(&self.cx)),
             Some(g) => {
                 self.groups[g].check(&self.cx);
-                self.checked = GroupIndex::at((self.checked.place() + 1) % self.groups.len());
+                self.checked = GroupIndex::from_index((self.checked.index() + 1) % self.groups.len());
                 if self.checked != g {
                     self.groups[self.checked].check(&self.cx);
                 }

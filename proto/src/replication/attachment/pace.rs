@@ -17,7 +17,7 @@ use crate::time::Time;
 pub enum Pace {
     /// Unthrottled: limited only by the maximum number of copies in flight.
     #[default]
-    Free,
+    Unlimited,
     /// Limited to this number of blocks per second; at least one.
     Blocks(u64),
     /// No new copy is started.
@@ -26,7 +26,7 @@ pub enum Pace {
 
 /// Count and total latency of the completed operations of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Tally {
+pub struct OpStats {
     /// Number of completed operations.
     pub ops: u64,
     /// Sum of their latencies in nanoseconds, each measured from its first request to a member.
@@ -38,7 +38,7 @@ pub struct Tally {
 pub struct GuestLoad {
     /// Statistics for small writes, large writes, small reads and large reads, in this order. Small means at most
     /// [`SMALL_BLOCKS_MAX`] blocks.
-    pub kinds: [Tally; 4],
+    pub kinds: [OpStats; 4],
     /// True if a copy was in flight or waiting at any time in the interval.
     pub copying: bool,
     /// True if a copy is in flight now.
@@ -75,7 +75,7 @@ impl GuestLoad {
 
 /// Token bucket that throttles copies. A copy may start while the credit is not negative.
 #[derive(Clone, Copy, Debug, Default)]
-struct Bucket {
+struct TokenBucket {
     pace: Pace,
     /// Credit in billionths of a block; negative after a copy that was larger than the credit.
     credit: i128,
@@ -84,7 +84,7 @@ struct Bucket {
 
 const NANO: i128 = 1_000_000_000;
 
-impl Bucket {
+impl TokenBucket {
     fn set(&mut self, now: Time, pace: Pace) {
         self.fill(now);
         self.pace = pace;
@@ -107,7 +107,7 @@ impl Bucket {
     fn may_copy(&mut self, now: Time) -> Result<(), Time> {
         self.fill(now);
         match self.pace {
-            Pace::Free => Ok(()),
+            Pace::Unlimited => Ok(()),
             Pace::Paused => Err(Time::MAX),
             Pace::Blocks(_) if self.credit >= 0 => Ok(()),
             Pace::Blocks(rate) => {
@@ -128,20 +128,20 @@ impl Bucket {
 /// The throttle for background copies, and the guest statistics from which the owner sets it.
 #[derive(Default)]
 pub(crate) struct CopyPace {
-    bucket: Bucket,
+    bucket: TokenBucket,
     /// Groups whose copies are waiting for the throttle.
     waiting: BTreeSet<GroupIndex>,
     /// Guest statistics since the last call to `take_guest_load`.
     load: GuestLoad,
     /// Whether [`Action::Copying`] was sent.
-    told_copying: bool,
+    copying_reported: bool,
 }
 
 impl Context {
     /// Returns true if the throttle lets `group` start a background copy. If not, the group is woken up when it does.
     pub(crate) fn may_copy(&mut self, group: GroupIndex) -> bool {
         self.pace.load.copying = true;
-        if !std::mem::replace(&mut self.pace.told_copying, true) {
+        if !std::mem::replace(&mut self.pace.copying_reported, true) {
             self.actions.push_back(Action::Copying);
         }
         let Err(at) = self.pace.bucket.may_copy(self.now) else {
@@ -172,7 +172,7 @@ impl Coordinator {
         let mut load = std::mem::take(&mut self.cx.pace.load);
         load.in_flight = in_flight;
         load.copying |= in_flight;
-        self.cx.pace.told_copying &= load.copying;
+        self.cx.pace.copying_reported &= load.copying;
         load
     }
 
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn over_any_time_no_more_is_copied_than_the_pace_allows() {
-        let mut bucket = Bucket::default();
+        let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(6400));
         let mut now = at(0);
         let mut copied = 0u64;
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn what_was_saved_up_in_a_long_rest_is_a_short_burst() {
-        let mut bucket = Bucket::default();
+        let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(6400));
         let now = at(1_000_000);
         let mut burst = 0;
@@ -234,13 +234,13 @@ mod tests {
 
     #[test]
     fn a_pause_ends_with_the_next_pace_and_leaves_no_debt() {
-        let mut bucket = Bucket::default();
+        let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(1));
         bucket.copied(100);
         assert!(bucket.may_copy(at(1)).is_err());
         bucket.set(at(2), Pace::Paused);
         assert_eq!(bucket.may_copy(at(3)), Err(Time::MAX));
-        bucket.set(at(4), Pace::Free);
+        bucket.set(at(4), Pace::Unlimited);
         assert_eq!(bucket.may_copy(at(4)), Ok(()));
     }
 }

@@ -11,11 +11,11 @@ use crate::time::Time;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Release {
     /// No release has been requested.
-    No,
+    NotStarted,
     /// Waiting for all operations to finish.
     Draining,
     /// `Release` requests have been sent to the devices.
-    Asked,
+    Sent,
     /// Every device has responded or disconnected.
     Done,
 }
@@ -23,14 +23,14 @@ pub(crate) enum Release {
 impl Release {
     /// Returns true if the release is in progress or finished.
     pub(crate) fn has_begun(self) -> bool {
-        self != Release::No
+        self != Release::NotStarted
     }
 }
 
 impl Coordinator {
     /// Starts releasing the volume.
     pub(super) fn start_release(&mut self) {
-        if self.cx.release == Release::No {
+        if self.cx.release == Release::NotStarted {
             self.abandon_attempt();
             self.cx.release = Release::Draining;
         }
@@ -43,7 +43,7 @@ impl Coordinator {
             if self.groups.values().any(|group| group.is_busy()) || !self.growth.waiting.is_empty() {
                 return;
             }
-            self.cx.release = Release::Asked;
+            self.cx.release = Release::Sent;
             for m in self.cx.members.keys() {
                 // No read grant is needed from here on, because nothing more can be submitted.
                 self.cx.members[m].grant_until = Time::ZERO;
@@ -56,13 +56,13 @@ impl Coordinator {
                     let stable = groups.filter_map(|(g, slot)| Some((*g, self.groups[*g].stable_for(*slot)?)));
                     let stable = stable.collect();
                     self.cx
-                        .ask(m, Message::Release(Done { holder, stable }), DeviceQuery::Release);
+                        .send_to_device(m, Message::Release(Done { holder, stable }), DeviceQuery::Release);
                 }
             }
         }
-        if self.cx.release == Release::Asked {
+        if self.cx.release == Release::Sent {
             let is_release = |purpose| matches!(purpose, Purpose::Device(_, DeviceQuery::Release));
-            if !self.cx.requests.is_asked(is_release) {
+            if !self.cx.requests.is_in_flight(is_release) {
                 self.cx.release = Release::Done;
                 self.cx.timers.clear();
                 self.cx.actions.push_back(Action::Released);

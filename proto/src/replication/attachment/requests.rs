@@ -3,13 +3,13 @@
 use std::collections::hash_map::Entry;
 
 use super::Coordinator;
-use super::describe::Describing;
+use super::describe::DescriptorSync;
 use super::members::MemberId;
 use crate::collections::Map;
 use crate::ids::{DeviceId, Generation, GroupIndex, TableNumber};
 use crate::message::{Failed, FailureKind, Message};
 use crate::replication::api::RequestId;
-use crate::replication::group::{Ask, Mask, ReadFailure, Slot};
+use crate::replication::group::{GroupQuery, ReadFailure, Slot, SlotMask};
 use crate::time::Time;
 
 /// Purpose of an in-flight request, used to route its response.
@@ -18,7 +18,7 @@ pub(crate) enum Purpose {
     /// A device-level request, not specific to a group.
     Device(MemberId, DeviceQuery),
     /// A request to members of one group.
-    Group(GroupIndex, Ask),
+    Group(GroupIndex, GroupQuery),
 }
 
 /// Kind of a device-level request, one that is not specific to a group.
@@ -38,17 +38,17 @@ pub(crate) enum DeviceQuery {
 
 /// An in-flight request for which at least one device's response is outstanding.
 #[derive(Clone, Copy)]
-pub(crate) struct Sent {
+pub(crate) struct SentRequest {
     pub(crate) purpose: Purpose,
     pub(crate) at: Time,
     /// Group slots of the members that have not responded yet. A device-level request uses slot 0.
-    pub(crate) to: Mask,
+    pub(crate) to: SlotMask,
 }
 
 /// All in-flight requests to devices, by request id.
 pub(crate) struct Requests {
     next: u64,
-    sent: Map<RequestId, Sent>,
+    sent: Map<RequestId, SentRequest>,
 }
 
 impl Default for Requests {
@@ -66,17 +66,17 @@ impl Requests {
         RequestId(self.next)
     }
 
-    pub(super) fn add(&mut self, purpose: Purpose, to: Mask, at: Time) -> RequestId {
+    pub(super) fn add(&mut self, purpose: Purpose, to: SlotMask, at: Time) -> RequestId {
         let request = RequestId(self.next);
         self.next += 1;
-        self.sent.insert(request, Sent { purpose, at, to });
+        self.sent.insert(request, SentRequest { purpose, at, to });
         request
     }
 
     /// Iterates over the in-flight requests of `group`, in arbitrary order.
-    pub(crate) fn of_group(&self, group: GroupIndex) -> impl Iterator<Item = (Ask, &Sent)> {
+    pub(crate) fn of_group(&self, group: GroupIndex) -> impl Iterator<Item = (GroupQuery, &SentRequest)> {
         self.sent.values().filter_map(move |sent| match sent.purpose {
-            Purpose::Group(index, ask) if index == group => Some((ask, sent)),
+            Purpose::Group(index, query) if index == group => Some((query, sent)),
             _ => None,
         })
     }
@@ -86,30 +86,30 @@ impl Requests {
         self.sent.get(&request).map(|sent| sent.at)
     }
 
-    /// Returns true if a request whose purpose satisfies `is_meant` is in flight.
-    pub(super) fn is_asked(&self, is_meant: impl Fn(Purpose) -> bool) -> bool {
+    /// Returns true if a request whose purpose satisfies `matches_key` is in flight.
+    pub(super) fn is_in_flight(&self, is_meant: impl Fn(Purpose) -> bool) -> bool {
         self.sent.values().any(|sent| is_meant(sent.purpose))
     }
 
     /// Stops waiting for all responses of one member of `group`. Returns the abandoned requests in the order they were
     /// sent.
-    pub(crate) fn forget_member(&mut self, group: GroupIndex, slot: Slot) -> Vec<Ask> {
+    pub(crate) fn forget_member(&mut self, group: GroupIndex, slot: Slot) -> Vec<GroupQuery> {
         let mut lost = Vec::new();
         for (request, sent) in &mut self.sent {
-            if let Purpose::Group(index, ask) = sent.purpose
+            if let Purpose::Group(index, query) = sent.purpose
                 && index == group
                 && sent.to.remove(slot)
             {
-                lost.push((*request, ask));
+                lost.push((*request, query));
             }
         }
         lost.sort_unstable_by_key(|(request, _)| *request);
         self.sent.retain(|_, sent| !sent.to.is_empty());
-        lost.into_iter().map(|(_, ask)| ask).collect()
+        lost.into_iter().map(|(_, query)| query).collect()
     }
 
     /// Marks the response from `slot` as received, and removes the request if it was the last one.
-    fn answered(&mut self, request: RequestId, slot: Slot) {
+    fn mark_responded(&mut self, request: RequestId, slot: Slot) {
         if let Entry::Occupied(mut sent) = self.sent.entry(request) {
             sent.get_mut().to.remove(slot);
             if sent.get().to.is_empty() {
@@ -119,7 +119,7 @@ impl Requests {
     }
 
     /// Returns the requests that have been in flight for at least `timeout`, oldest first.
-    pub(super) fn late(&self, now: Time, timeout: std::time::Duration) -> Vec<(RequestId, Sent)> {
+    pub(super) fn late(&self, now: Time, timeout: std::time::Duration) -> Vec<(RequestId, SentRequest)> {
         let late = self
             .sent
             .iter()
@@ -149,7 +149,7 @@ impl Coordinator {
 
     /// Handles a device's response. Returns the request's group, if the response was expected and the request belongs
     /// to a group.
-    pub(super) fn answered(
+    pub(super) fn handle_response(
         &mut self,
         device: DeviceId,
         request: RequestId,
@@ -161,14 +161,14 @@ impl Coordinator {
         let at = sent.at;
         let mut members = sent.to.iter().map(|slot| (slot, self.member_at(purpose, slot)));
         let (slot, m) = members.find(|(_, m)| self.cx.members[*m].device == device)?;
-        self.cx.requests.answered(request, slot);
+        self.cx.requests.mark_responded(request, slot);
         match message {
             Message::Failed(failed) => self.request_failed(m, slot, purpose, &failed),
             message => {
                 let trusted = at + self.cx.limits.grant_trusted;
                 self.cx.members[m].confirm(request, grant.then_some(trusted));
                 self.route(m, slot, purpose, at, message);
-                self.member_vouched(m);
+                self.handle_member_confirmed(m);
             }
         }
         match purpose {
@@ -180,18 +180,22 @@ impl Coordinator {
     /// Dispatches a successful response according to the purpose of its request.
     fn route(&mut self, m: MemberId, slot: Slot, purpose: Purpose, at: Time, message: Message) {
         if let Purpose::Group(group, _) = purpose {
-            self.groups[group].heard(&mut self.cx, slot);
+            self.groups[group].note_response(&mut self.cx, slot);
         }
         if let Some(newer) = self.newer_generation(m, &message) {
             return self.become_fenced(newer);
         }
         match (purpose, message) {
-            (Purpose::Group(group, ask), message) => self.groups[group].answered(&mut self.cx, slot, ask, at, message),
-            (Purpose::Device(_, DeviceQuery::Seal), Message::Sealed(sealed)) if sealed.holder == self.cx.holder => {
-                self.sealed(m);
+            (Purpose::Group(group, query), message) => {
+                self.groups[group].handle_response(&mut self.cx, slot, query, at, message)
             }
-            (Purpose::Device(_, DeviceQuery::Describe), Message::Described(_)) => self.described(m),
-            (Purpose::Device(_, DeviceQuery::Views(number)), Message::Viewed(viewed)) => self.viewed(m, number, viewed),
+            (Purpose::Device(_, DeviceQuery::Seal), Message::Sealed(sealed)) if sealed.holder == self.cx.holder => {
+                self.handle_sealed(m);
+            }
+            (Purpose::Device(_, DeviceQuery::Describe), Message::Described(_)) => self.handle_described(m),
+            (Purpose::Device(_, DeviceQuery::Views(number)), Message::Viewed(viewed)) => {
+                self.handle_viewed(m, number, viewed)
+            }
             (Purpose::Device(_, DeviceQuery::Confirm), Message::Confirmed(_)) => {
                 let member = &mut self.cx.members[m];
                 member.confirming = None;
@@ -199,9 +203,9 @@ impl Coordinator {
             }
             (Purpose::Device(_, DeviceQuery::Release), Message::Released(_)) => {}
             (purpose, message) => {
-                let words = format!("it answered {purpose:?} with {}", message.name());
-                self.cx.refused(m, words);
-                self.request_lost(m, slot, purpose, ReadFailure::Later);
+                let reason = format!("it answered {purpose:?} with {}", message.name());
+                self.cx.log_refusal(m, reason);
+                self.request_lost(m, slot, purpose, ReadFailure::RetryLater);
             }
         }
     }
@@ -212,9 +216,9 @@ impl Coordinator {
         let ours = self.cx.holder.generation;
         let member = &mut self.cx.members[m];
         match message {
-            Message::ReadAnswer(answer) => {
-                member.saw_commit(answer.commit);
-                let mut generations = answer.blocks.iter().map(|block| block.version.generation());
+            Message::ReadAnswer(response) => {
+                member.saw_commit(response.commit);
+                let mut generations = response.blocks.iter().map(|block| block.version.generation());
                 generations.find(|generation| *generation > ours)
             }
             Message::Collected(page) => {
@@ -234,12 +238,12 @@ impl Coordinator {
     fn request_failed(&mut self, m: MemberId, slot: Slot, purpose: Purpose, failed: &Failed) {
         match failed.kind {
             FailureKind::Fenced => {
-                if let Purpose::Group(group, ask) = purpose
+                if let Purpose::Group(group, query) = purpose
                     && self.cx.limits.ignore_fenced()
                 {
-                    return self.groups[group].fail_alone(&mut self.cx, slot, ask);
+                    return self.groups[group].fail_alone(&mut self.cx, slot, query);
                 }
-                self.request_lost(m, slot, purpose, ReadFailure::Later);
+                self.request_lost(m, slot, purpose, ReadFailure::RetryLater);
                 self.become_fenced(failed.seen);
             }
             FailureKind::NotSealed | FailureKind::NoReplica => {
@@ -247,8 +251,8 @@ impl Coordinator {
                 self.request_lost(m, slot, purpose, ReadFailure::Lost);
                 let is_seal = matches!(purpose, Purpose::Device(_, DeviceQuery::Seal));
                 if !is_seal && self.cx.members[m].sealed {
-                    self.cx.refused(m, failed.to_string());
-                    self.forgot(m);
+                    self.cx.log_refusal(m, failed.to_string());
+                    self.handle_lost_commits(m);
                     self.unjoin(m);
                 }
                 self.cx.arm_member(m);
@@ -256,27 +260,27 @@ impl Coordinator {
             FailureKind::DeviceFailed => {
                 self.request_lost(m, slot, purpose, ReadFailure::Lost);
                 if self.cx.members[m].sealed {
-                    self.cx.refused(m, failed.to_string());
+                    self.cx.log_refusal(m, failed.to_string());
                     self.unjoin(m);
                 }
                 self.cx.arm_member(m);
             }
-            FailureKind::OtherTable => match (purpose, self.has_other_table(m)) {
-                (Purpose::Group(group, ask), true) => {
-                    self.groups[group].request_refused(&mut self.cx, slot, ask, failed)
+            FailureKind::OtherTable => match (purpose, self.handle_table_mismatch(m)) {
+                (Purpose::Group(group, query), true) => {
+                    self.groups[group].request_refused(&mut self.cx, slot, query, failed)
                 }
-                _ => self.request_lost(m, slot, purpose, ReadFailure::Later),
+                _ => self.request_lost(m, slot, purpose, ReadFailure::RetryLater),
             },
             // `Outdated` is transient too: it clears once the recovered metadata servers have responded.
             FailureKind::Starting | FailureKind::TooManyInFlight | FailureKind::Outdated => {
-                self.request_lost(m, slot, purpose, ReadFailure::Later);
+                self.request_lost(m, slot, purpose, ReadFailure::RetryLater);
                 self.cx.arm_member(m);
             }
             _ => match purpose {
-                Purpose::Group(group, ask) => self.groups[group].request_refused(&mut self.cx, slot, ask, failed),
+                Purpose::Group(group, query) => self.groups[group].request_refused(&mut self.cx, slot, query, failed),
                 Purpose::Device(..) => {
-                    self.cx.refused(m, failed.to_string());
-                    self.request_lost(m, slot, purpose, ReadFailure::Later);
+                    self.cx.log_refusal(m, failed.to_string());
+                    self.request_lost(m, slot, purpose, ReadFailure::RetryLater);
                     self.cx.arm_member(m);
                 }
             },
@@ -288,13 +292,13 @@ impl Coordinator {
         match purpose {
             Purpose::Device(_, DeviceQuery::Seal) => self.cx.arm_member(m),
             Purpose::Device(_, DeviceQuery::Describe) => {
-                self.cx.members[m].describing = Describing::Due;
+                self.cx.members[m].descriptor_sync = DescriptorSync::Due;
                 self.cx.arm_member(m);
             }
             Purpose::Device(_, DeviceQuery::Confirm) => self.cx.members[m].confirming = None,
             Purpose::Device(_, DeviceQuery::Views(number)) => self.views_lost(m, number, failure),
             Purpose::Device(_, DeviceQuery::Release) => {}
-            Purpose::Group(group, ask) => self.groups[group].request_lost(&mut self.cx, slot, ask, failure),
+            Purpose::Group(group, query) => self.groups[group].request_lost(&mut self.cx, slot, query, failure),
         }
     }
 
@@ -311,7 +315,7 @@ impl Coordinator {
             let Some(purpose) = self.cx.requests.sent.get(&request).map(|sent| sent.purpose) else {
                 continue;
             };
-            self.cx.requests.answered(request, slot);
+            self.cx.requests.mark_responded(request, slot);
             self.request_lost(m, slot, purpose, ReadFailure::Lost);
         }
     }

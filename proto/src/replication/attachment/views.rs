@@ -2,7 +2,7 @@
 //! (rules V8, V15 and V16).
 //!
 //! A new table is sent immediately, ahead of every request that depends on it. All other updates are sent by
-//! `look_at_views`, which runs on a timer while work remains, so guest I/O bears no cost for them.
+//! `check_views`, which runs on a timer while work remains, so guest I/O bears no cost for them.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(crate) struct ViewState {
     pub(crate) closes_spans: bool,
     /// The next change of the snapshot or clone state to request from meta.
     pub(super) amendment: Option<Amendment>,
-    /// Current backoff between runs of `look_at_views`.
+    /// Current backoff between runs of `check_views`.
     pause: Duration,
     /// Only for the planted bug `LateTable`: the head of the old table that the devices still have.
     pub(crate) late_head: Option<Layer>,
@@ -45,33 +45,35 @@ pub(crate) struct ViewState {
 
 /// Progress of delivering the current view table to a device, on the current connection.
 #[derive(Default)]
-pub(crate) struct Viewing {
+pub(crate) struct ViewSync {
     /// True if the device has the table, or will receive it before any later request.
     is_sent: bool,
     /// Number of `Views` requests in flight.
     open: usize,
-    /// Per-group "synced through" versions (`Views::whole`) sent in the last `Views` request.
+    /// Per-group "synced through" versions (`Views::synced_through`) sent in the last `Views` request.
     pub(crate) marks: Vec<(GroupIndex, Version)>,
     /// The response to the last `Views` request, once received.
-    answer: Option<Viewed>,
+    response: Option<Viewed>,
     /// Table number under which a `Views` request from a closed connection may still reach the device.
-    strays: Option<TableNumber>,
+    stray_table: Option<TableNumber>,
 }
 
-impl Viewing {
+impl ViewSync {
     /// Returns true if the device has the table durably, and has removed all pages of deleted views.
-    pub(crate) fn is_tidy(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| !answer.pages_left)
+    pub(crate) fn is_cleaned_up(&self) -> bool {
+        self.response.as_ref().is_some_and(|response| !response.pages_left)
     }
 
     /// Returns true if a durable checkpoint on the device includes `commit`.
     pub(crate) fn has_checkpoint(&self, commit: CommitSeq) -> bool {
-        self.answer.as_ref().is_some_and(|answer| answer.checkpointed >= commit)
+        self.response
+            .as_ref()
+            .is_some_and(|response| response.checkpointed >= commit)
     }
 
     /// Marks the table as needing to be resent to the device.
     pub(super) fn forget(&mut self) {
-        (self.is_sent, self.answer) = (false, None);
+        (self.is_sent, self.response) = (false, None);
     }
 }
 
@@ -97,8 +99,8 @@ impl Context {
         self.views.lineage.flattens && self.views.lineage.origin_size.is_some()
     }
 
-    /// Schedules `look_at_views` with minimal delay, because devices or meta may need an update about the views.
-    pub(crate) fn look_at_views_soon(&mut self) {
+    /// Schedules `check_views` with minimal delay, because devices or meta may need an update about the views.
+    pub(crate) fn schedule_view_check(&mut self) {
         if self.views.is_needed && self.may_inform() {
             self.views.pause = VIEWS_PAUSE_MIN;
             self.timers.set_if_earlier(Timer::Views, self.now + VIEWS_PAUSE_MIN);
@@ -116,8 +118,8 @@ impl Coordinator {
         if !self.cx.limits.reused_number() {
             self.attempts.forbid(lineage.views.last_number);
         }
-        if lineage.views.is_untold {
-            self.hurry();
+        if lineage.views.needs_distribution {
+            self.shorten_waits();
         }
         self.cx.views = ViewState {
             incarnation: self.groups[GroupIndex(0)].config().origin.incarnation,
@@ -137,16 +139,16 @@ impl Coordinator {
 
     /// Returns the revision of meta's view table if it is fully applied: every in-sync replica has it, is synced
     /// through every cut, and has removed the pages of deleted views. Otherwise `None`.
-    pub fn told(&self) -> Option<TableRevision> {
+    pub fn applied_revision(&self) -> Option<TableRevision> {
         let views = &self.cx.views;
-        let is_told = !views.is_needed || self.groups.values().all(|group| group.is_told(&self.cx));
-        (is_told && !self.attempts.is_open()).then(|| views.table.revision())
+        let is_applied = !views.is_needed || self.groups.values().all(|group| group.has_applied_views(&self.cx));
+        (is_applied && !self.attempts.is_open()).then(|| views.table.revision())
     }
 
     /// Returns true if the volume still needs a holder for background work: a snapshot, distributing the view table, or
     /// flattening.
-    pub fn has_chores(&self) -> bool {
-        self.told().is_none() || self.cx.views.closes_spans || self.cx.flattens()
+    pub fn has_background_work(&self) -> bool {
+        self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens()
     }
 
     /// Returns the progress of flattening: the number of origin bytes processed so far.
@@ -155,7 +157,7 @@ impl Coordinator {
     }
 
     /// Applies the snapshot and clone state from a response of meta.
-    pub(super) fn take_lineage(&mut self, incarnation: ClusterIncarnation, mut lineage: Lineage) {
+    pub(super) fn apply_lineage(&mut self, incarnation: ClusterIncarnation, mut lineage: Lineage) {
         if !self.cx.may_inform() || incarnation < self.cx.views.incarnation {
             return;
         }
@@ -163,7 +165,7 @@ impl Coordinator {
         if is_recovered && self.is_outdated(&lineage.views) {
             return self.leave_to_next_attachment();
         }
-        self.take_views(lineage.views);
+        self.adopt_views(lineage.views);
         let views = &mut self.cx.views;
         if !is_recovered {
             // Responses may be reordered. A removed origin never returns, and flattening is never cancelled.
@@ -175,7 +177,7 @@ impl Coordinator {
             // Flattening needs `Views` requests, because only their responses report checkpoints.
             views.is_needed |= lineage.flattens;
             self.groups.keys().for_each(|g| self.cx.touched.insert(g));
-            self.cx.look_at_views_soon();
+            self.cx.schedule_view_check();
         }
     }
 
@@ -186,7 +188,7 @@ impl Coordinator {
 
     /// Adopts meta's views, unless newer ones are already known. This may end the snapshot attempt in progress (rule
     /// V17).
-    pub(super) fn take_views(&mut self, mut views: VolumeViews) {
+    pub(super) fn adopt_views(&mut self, mut views: VolumeViews) {
         if self.is_outdated(&views) {
             return;
         }
@@ -208,7 +210,7 @@ impl Coordinator {
         let table = self.table_with_attempt();
         if may_do_more && table == self.cx.views.table && !table.committed().is_empty() {
             self.send_table_to_all();
-            self.cx.look_at_views_soon();
+            self.cx.schedule_view_check();
         }
         self.switch_table(table);
     }
@@ -229,7 +231,7 @@ impl Coordinator {
         let old = std::mem::replace(&mut self.cx.views.table, table);
         let has_merged = self.cx.views.table.lacks_view_of(&old);
         self.cx.views.is_needed = true;
-        self.cx.look_at_views_soon();
+        self.cx.schedule_view_check();
         if self.cx.limits.late_table() && self.cx.head() > old.head() {
             self.cx.views.late_head = Some(old.head());
             return;
@@ -265,17 +267,17 @@ impl Coordinator {
     ///   mark, and serves zeroes to snapshot readers.
     /// - A mark of zero is still unread. The device is filled and gets its real mark, and the holder leaves. The device
     ///   then reads the zero, and stops serving snapshots.
-    pub(super) fn bring_table(&mut self, m: MemberId) {
+    pub(super) fn ensure_table_sent(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
-        if !self.cx.views.is_needed || !member.sealed || member.viewing.is_sent || !self.cx.may_inform() {
+        if !self.cx.views.is_needed || !member.sealed || member.view_sync.is_sent || !self.cx.may_inform() {
             return;
         }
-        if member.viewing.strays == Some(self.cx.views.number) || self.cx.views.late_head.is_some() {
+        if member.view_sync.stray_table == Some(self.cx.views.number) || self.cx.views.late_head.is_some() {
             self.send_table_to_all();
         } else {
             self.send_views(m);
         }
-        self.cx.look_at_views_soon();
+        self.cx.schedule_view_check();
     }
 
     fn send_views(&mut self, m: MemberId) {
@@ -284,15 +286,15 @@ impl Coordinator {
             number: self.cx.views.number,
             table: self.cx.views.table.clone(),
             proof: self.cx.views.lineage.views.proof.clone(),
-            whole: self.marks_of(m),
+            synced_through: self.marks_of(m),
             wants_checkpoint: self.lacks_checkpoint(m),
         };
-        let viewing = &mut self.cx.members[m].viewing;
-        (viewing.is_sent, viewing.answer) = (true, None);
+        let viewing = &mut self.cx.members[m].view_sync;
+        (viewing.is_sent, viewing.response) = (true, None);
         viewing.open += 1;
-        viewing.marks.clone_from(&views.whole);
-        let ask = DeviceQuery::Views(views.number);
-        self.cx.ask(m, Message::Views(views), ask);
+        viewing.marks.clone_from(&views.synced_through);
+        let query = DeviceQuery::Views(views.number);
+        self.cx.send_to_device(m, Message::Views(views), query);
     }
 
     fn marks_of(&mut self, m: MemberId) -> Vec<(GroupIndex, Version)> {
@@ -312,24 +314,24 @@ impl Coordinator {
     }
 
     /// Handles a device's confirmation that it has stored view table `number` durably.
-    pub(super) fn viewed(&mut self, m: MemberId, number: TableNumber, answer: Viewed) {
+    pub(super) fn handle_viewed(&mut self, m: MemberId, number: TableNumber, response: Viewed) {
         let member = &mut self.cx.members[m];
-        member.saw_commit(answer.commit);
-        member.viewing.open -= 1;
+        member.saw_commit(response.commit);
+        member.view_sync.open -= 1;
         if number == self.cx.views.number {
-            member.viewing.answer = Some(answer);
+            member.view_sync.response = Some(response);
         }
     }
 
     /// Handles a `Views` request for table `number` that was rejected or will get no response.
     pub(super) fn views_lost(&mut self, m: MemberId, number: TableNumber, failure: ReadFailure) {
-        let viewing = &mut self.cx.members[m].viewing;
+        let viewing = &mut self.cx.members[m].view_sync;
         viewing.open -= 1;
         if number != self.cx.views.number {
             return;
         }
         if failure == ReadFailure::Lost {
-            viewing.strays = Some(number);
+            viewing.stray_table = Some(number);
         }
         viewing.forget();
         self.cx.arm_member(m);
@@ -337,16 +339,16 @@ impl Coordinator {
 
     /// Handles a device's rejection of a request for a view table mismatch. Returns true if the device lacks the
     /// current table.
-    pub(super) fn has_other_table(&mut self, m: MemberId) -> bool {
+    pub(super) fn handle_table_mismatch(&mut self, m: MemberId) -> bool {
         // After a metadata recovery, meta may not know that an earlier holder sent tables.
         self.cx.views.is_needed = true;
         self.cx.arm_member(m);
-        !self.cx.members[m].viewing.is_sent
+        !self.cx.members[m].view_sync.is_sent
     }
 
     /// Periodic view maintenance: sends devices their "synced through" marks, polls their progress, and chooses the
     /// next change to propose to meta.
-    pub(super) fn look_at_views(&mut self) {
+    pub(super) fn check_views(&mut self) {
         if !self.cx.may_inform() {
             return;
         }
@@ -355,26 +357,27 @@ impl Coordinator {
         }
         self.cx.views.amendment = self.next_amendment();
         for m in self.cx.members.keys() {
-            self.look_at_viewing(m);
+            self.check_view_sync(m);
         }
         let views = &self.cx.views;
-        if self.told().is_none() || views.table.can_close_spans() || self.is_filled() {
+        if self.applied_revision().is_none() || views.table.can_close_spans() || self.is_filled() {
             let pause = (views.pause * 2).clamp(VIEWS_PAUSE_MIN, VIEWS_PAUSE_MAX);
             self.cx.views.pause = pause;
             self.cx.timers.set_if_earlier(Timer::Views, self.cx.now + pause);
         }
     }
 
-    fn look_at_viewing(&mut self, m: MemberId) {
+    fn check_view_sync(&mut self, m: MemberId) {
         let marks = self.marks_of(m);
-        let viewing = &self.cx.members[m].viewing;
+        let viewing = &self.cx.members[m].view_sync;
         if viewing.open > VIEWS_OPEN_MAX {
             // The device is hung. Send it no more tables until it has responded to a new seal.
             self.unjoin(m);
             self.cx.arm_member(m);
         } else if !viewing.is_sent {
             self.cx.arm_member(m);
-        } else if viewing.answer.is_some() && (!viewing.is_tidy() || viewing.marks != marks || self.lacks_checkpoint(m))
+        } else if viewing.response.is_some()
+            && (!viewing.is_cleaned_up() || viewing.marks != marks || self.lacks_checkpoint(m))
         {
             self.send_views(m);
         }
@@ -385,7 +388,7 @@ impl Coordinator {
             return Some(Amendment::EndAttempt(number));
         }
         let table = &self.cx.views.table;
-        let is_tidy = || self.groups.values().all(|group| group.is_tidy(&self.cx));
+        let is_tidy = || self.groups.values().all(|group| group.is_cleaned_up(&self.cx));
         if self.cx.views.closes_spans || (table.can_close_spans() && is_tidy()) {
             self.cx.views.closes_spans = true;
             return Some(Amendment::CloseSpans(table.revision()));

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::{Ask, Group, Mask, Slot};
+use super::{Group, GroupQuery, Slot, SlotMask};
 use crate::block::{Content, Cursor};
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
@@ -24,24 +24,24 @@ const LAYER: Layer = Layer(0);
 
 /// Extra state of a read that checks whether its blocks are blank (absent or zero).
 #[derive(Clone, Copy)]
-pub(super) struct Check {
+pub(super) struct BlankCheck {
     /// The group's next write number at the time the read started.
     next_seq: u64,
     /// Members whose list request also covers the following chunks.
-    ahead: Mask,
+    ahead: SlotMask,
 }
 
-impl Check {
-    pub(super) fn new(next_seq: u64) -> Check {
-        Check {
+impl BlankCheck {
+    pub(super) fn new(next_seq: u64) -> BlankCheck {
+        BlankCheck {
             next_seq,
-            ahead: Mask::NONE,
+            ahead: SlotMask::NONE,
         }
     }
 }
 
 /// Cached result of the last check that found a range of the group's blocks blank (absent or zero).
-pub(super) struct Finding {
+pub(super) struct BlankCache {
     blocks: Range<Cursor>,
     /// The cached result is valid until a write uses this write number.
     next_seq: u64,
@@ -49,9 +49,9 @@ pub(super) struct Finding {
 
 impl Group {
     /// Continues a blank check: completes it from the cached result if possible, otherwise queries one more member.
-    pub(super) fn ask_blank(&mut self, cx: &mut Context, read: u64) {
+    pub(super) fn query_blank(&mut self, cx: &mut Context, read: u64) {
         let range = self.io.reads[&read].range;
-        let asked = self.io.reads[&read].asked;
+        let queried = self.io.reads[&read].queried;
         let holders = self.head_holders(cx, range);
         let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.touches(range);
         // In a clone, an absent block reads as the origin's data rather than as zeroes.
@@ -59,13 +59,13 @@ impl Group {
             return self.end_blank(cx, read, false);
         }
         let from = start_of(LAYER, range);
-        let behind = Cursor::behind(LAYER, &range);
-        let holds = |finding: &&Finding| finding.next_seq == self.next_seq || cx.limits.blank_after_write();
+        let behind = Cursor::after(LAYER, &range);
+        let holds = |finding: &&BlankCache| finding.next_seq == self.next_seq || cx.limits.blank_after_write();
         let finding = self.io.blank.as_ref().filter(holds);
         if finding.is_some_and(|finding| finding.blocks.start <= from && behind <= finding.blocks.end) {
             return self.end_blank(cx, read, true);
         }
-        let Some(slot) = self.best_reader(cx, holders.minus(asked), range) else {
+        let Some(slot) = self.best_reader(cx, holders.minus(queried), range) else {
             // An entire quorum has been queried. Keep waiting, since a write would need one of these members too.
             return;
         };
@@ -85,17 +85,17 @@ impl Group {
             from: start_of(cx.head(), range),
             to: list_end(cx, cx.head(), range, check.ahead.contains(slot)),
             above: Version::ZERO,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         };
-        state.asked.insert(slot);
-        (state.asked_at, state.hedge_at) = (cx.now, Some(hedge_at));
+        state.queried.insert(slot);
+        (state.sent_at, state.hedge_at) = (cx.now, Some(hedge_at));
         cx.timers.set_if_earlier(Timer::Hedge(self.index), hedge_at);
         self.send(
             cx,
-            Mask::one(slot),
+            SlotMask::one(slot),
             Class::Guest,
             Message::Collect(list),
-            Ask::Read { read },
+            GroupQuery::Read { read },
         );
     }
 
@@ -103,12 +103,12 @@ impl Group {
     pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let state = &self.io.reads[&read];
         let range = state.range;
-        let Check { next_seq, ahead } = state.blank.expect("the caller looked");
+        let BlankCheck { next_seq, ahead } = state.blank.expect("the caller looked");
         let end = blank_until(page, list_end(cx, LAYER, range, ahead.contains(slot)));
-        let is_blank = Cursor::behind(LAYER, &range) <= end;
+        let is_blank = Cursor::after(LAYER, &range) <= end;
         if is_blank {
             let blocks = start_of(LAYER, range)..end;
-            self.io.blank = Some(Finding { blocks, next_seq });
+            self.io.blank = Some(BlankCache { blocks, next_seq });
         }
         self.end_blank(cx, read, is_blank);
     }
@@ -137,19 +137,19 @@ fn start_of(layer: Layer, range: BlockRange) -> Cursor {
 /// is set.
 fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) -> Cursor {
     if !looks_ahead {
-        return Cursor::behind(layer, &range);
+        return Cursor::after(layer, &range);
     }
     let chunks = BLANK_AHEAD_CHUNKS * cx.settings.layout.stride_at(range.chunk());
-    Cursor::behind(layer, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
+    Cursor::after(layer, &BlockRange::full_chunk(ChunkIndex(range.chunk().0 + chunks)))
 }
 
-/// Returns the first position that `page` does not prove to be blank, at most `asked_until`.
-fn blank_until(page: &Collected, asked_until: Cursor) -> Cursor {
+/// Returns the first position that `page` does not prove to be blank, at most `requested_until`.
+fn blank_until(page: &Collected, requested_until: Cursor) -> Cursor {
     let others = page.runs.iter().enumerate().filter(|(count, run)| {
         *count >= BLANK_RUNS_MAX || !matches!(run.state.content, Content::Absent | Content::Zero)
     });
     others
         .map(|(_, run)| start_of(LAYER, run.range))
         .chain(page.next.map(|next| Cursor { layer: LAYER, ..next }))
-        .fold(asked_until, Cursor::min)
+        .fold(requested_until, Cursor::min)
 }

@@ -1,5 +1,5 @@
 //! Changes of a group's configuration (rules 10, 12, 16 to 20 and 32): when a change is proposed to meta, and how the
-//! outcome is applied. `health`, `compare` and `stand_in` decide which members the group should have.
+//! outcome is applied. `health`, `compare` and `substitute` decide which members the group should have.
 //!
 //! 1. A change is **wanted** (planned). From here on writes need quorums of both the old and the new in-sync set, and
 //!    only members of both are read. The change can still be abandoned. No change is planned unless meta has responded
@@ -10,7 +10,7 @@
 //! 3. Meta responds, and the configuration that it returns is adopted. Without a response, the proposal is retried
 //!    until the outcome is known. That is safe: meta recognises a duplicate by its epoch, generation and member sets.
 
-use super::{Group, Mask, Phase, ReadFailure, Replica, Role, Slot, WriteState};
+use super::{Group, Phase, ReadFailure, Replica, Role, Slot, SlotMask, WriteState};
 use crate::ids::DeviceId;
 use crate::replication::api::{ChangeOutcome, ConfigChange, Notice, RequestId};
 use crate::replication::attachment::context::Context;
@@ -21,9 +21,9 @@ use crate::replication::limits::SLOTS_MAX;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Change {
     /// The proposed in-sync set, `I′`.
-    pub(super) in_sync: Mask,
+    pub(super) in_sync: SlotMask,
     /// The proposed joining set, `J′`.
-    pub(super) joining: Mask,
+    pub(super) joining: SlotMask,
     pub(super) step: Step,
     /// Id of the first request sent after the change was planned. Responses from this id on prove that a member is
     /// still alive.
@@ -34,9 +34,9 @@ pub(super) struct Change {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     /// Planned but not yet proposed to meta, because rule 19 or 32 is not satisfied yet. Can still be abandoned.
-    Wanted,
+    Planned,
     /// Proposed to meta; the response is outstanding.
-    Asked,
+    Proposed,
     /// Proposed to meta with an unknown outcome. The proposal is retried until the outcome is known.
     Unknown,
 }
@@ -44,68 +44,68 @@ pub(crate) enum Step {
 impl Group {
     /// Re-evaluates which configuration the group should have, and plans or abandons a change accordingly.
     pub(super) fn reconsider(&mut self, cx: &mut Context) {
-        let settled = self.change.is_some_and(|change| change.step != Step::Wanted);
+        let settled = self.change.is_some_and(|change| change.step != Step::Planned);
         if !cx.is_active() || settled || self.awaits_renewal || cx.now < self.change_paused {
             return;
         }
-        let wish = self.wish(cx);
+        let desired = self.desired_members(cx);
         let wanted = self.change.map(|change| (change.in_sync, change.joining));
-        if wish == wanted {
+        if desired == wanted {
             return;
         }
-        self.give_change_up(cx);
-        let Some((in_sync, joining)) = wish else { return };
+        self.abandon_change(cx);
+        let Some((in_sync, joining)) = desired else { return };
         if cx.limits.eject_without_commit() {
-            return self.adopt_unasked(cx, in_sync, joining);
+            return self.adopt_uncommitted(cx, in_sync, joining);
         }
         if !cx.is_meta_fresh() {
-            cx.meta.is_wanted = true;
+            cx.meta.needs_refresh = true;
             return;
         }
         cx.meta.may_change = true;
         self.change = Some(Change {
             in_sync,
             joining,
-            step: Step::Wanted,
+            step: Step::Planned,
             since: cx.requests.next(),
         });
     }
 
     /// Only for the planted bug `EjectWithoutCommit`: adopts a planned configuration as if meta had committed it.
-    fn adopt_unasked(&mut self, cx: &mut Context, in_sync: Mask, joining: Mask) {
-        let devices = |mask: Mask| self.devices_at(cx, mask);
+    fn adopt_uncommitted(&mut self, cx: &mut Context, in_sync: SlotMask, joining: SlotMask) {
+        let devices = |mask: SlotMask| self.devices_at(cx, mask);
         let config = GroupConfig {
             in_sync: devices(in_sync),
             joining: devices(joining),
-            stale: devices(self.replicas.keys().collect::<Mask>().minus(in_sync).minus(joining)),
+            stale: devices(self.replicas.keys().collect::<SlotMask>().minus(in_sync).minus(joining)),
             ..self.config.clone()
         };
         self.adopt(cx, config);
     }
 
     /// Abandons the planned configuration change, unless it has already been proposed to meta.
-    pub(crate) fn give_change_up(&mut self, cx: &mut Context) {
-        if self.change.is_some_and(|change| change.step == Step::Wanted) {
+    pub(crate) fn abandon_change(&mut self, cx: &mut Context) {
+        if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;
-            self.requorum(cx);
+            self.recheck_quorums(cx);
         }
     }
 
     /// Returns the in-sync and joining sets that the group should change to, or `None` if the current ones are fine.
-    fn wish(&self, cx: &Context) -> Option<(Mask, Mask)> {
+    fn desired_members(&self, cx: &Context) -> Option<(SlotMask, SlotMask)> {
         match self.phase {
             Phase::Comparing(_) => match self.reconciled_in_sync(cx) {
                 Some(in_sync) => Some((in_sync, self.joining)),
-                None => self.wish_for_stand_in(cx),
+                None => self.desired_with_substitute(cx),
             },
-            Phase::Serving => self.wish_while_serving(cx),
+            Phase::Serving => self.desired_while_serving(cx),
             _ => None,
         }
     }
 
     /// Returns true if the planned configuration change may now be proposed to meta (rules 19 and 32).
     pub(crate) fn is_ready(&self, cx: &Context) -> bool {
-        let Some(change) = self.change.filter(|change| change.step == Step::Wanted) else {
+        let Some(change) = self.change.filter(|change| change.step == Step::Planned) else {
             return false;
         };
         // A metadata recovery finds each configuration through members that have stored the previous one (rule 64).
@@ -114,14 +114,14 @@ impl Group {
             return informed > 0;
         }
         let needed = cx.settings.quorums.propose(change.in_sync.len());
-        if informed < needed || !self.is_left_alive(cx, change) {
+        if informed < needed || !self.are_remaining_alive(cx, change) {
             return false;
         }
-        if !self.finders(cx).minus(change.in_sync).is_empty() {
+        if !self.recovery_candidates(cx).minus(change.in_sync).is_empty() {
             return false;
         }
         if self.phase.is_comparing() {
-            let stands_in = self.level(cx).is_some_and(|level| {
+            let stands_in = self.equal_minority(cx).is_some_and(|level| {
                 let joiners = change.in_sync.minus(self.in_sync);
                 level.len() + joiners.iter().filter(|slot| self.is_equal_joiner(cx, *slot)).count() >= needed
             });
@@ -131,7 +131,7 @@ impl Group {
             let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
             return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
         }
-        let sound: Mask = change
+        let sound: SlotMask = change
             .in_sync
             .iter()
             .filter(|slot| self.replicas[*slot].is_complete())
@@ -143,7 +143,7 @@ impl Group {
     /// Returns true if enough of the members that remain after an ejection have responded since it was planned (rule
     /// 32). Otherwise one of them may have failed unnoticed, and the group could no longer be served, even after the
     /// ejected member returns.
-    fn is_left_alive(&self, cx: &Context, change: Change) -> bool {
+    fn are_remaining_alive(&self, cx: &Context, change: Change) -> bool {
         if change.in_sync.len() > self.in_sync.len() {
             return true;
         }
@@ -153,11 +153,11 @@ impl Group {
 
     /// Sends `Confirm` as a liveness check to the members that remain after a planned ejection, unless enough have
     /// already responded.
-    pub(crate) fn ask_left(&mut self, cx: &mut Context) {
+    pub(crate) fn ping_remaining(&mut self, cx: &mut Context) {
         let Some(change) = self.change else {
             return;
         };
-        if self.is_left_alive(cx, change) {
+        if self.are_remaining_alive(cx, change) {
             return;
         }
         for slot in change.in_sync.iter() {
@@ -169,7 +169,7 @@ impl Group {
         }
     }
 
-    fn devices_at(&self, cx: &Context, slots: Mask) -> Vec<DeviceId> {
+    fn devices_at(&self, cx: &Context, slots: SlotMask) -> Vec<DeviceId> {
         let member = |slot: Slot| cx.members[self.replicas[slot].member].device;
         slots.iter().map(member).collect()
     }
@@ -187,7 +187,7 @@ impl Group {
     /// Marks the pending configuration change as proposed, and returns the request to send to meta.
     pub(crate) fn propose(&mut self, cx: &Context) -> ConfigChange {
         let change = self.change.as_mut().expect("the caller looked");
-        change.step = Step::Asked;
+        change.step = Step::Proposed;
         let change = *change;
         // Enforce rule 20 (minimum in-sync set size), regardless of how the change was planned.
         let shrinks = change.in_sync.len() < self.in_sync.len();
@@ -214,14 +214,14 @@ impl Group {
     }
 
     /// Handles a configuration reported by meta, and adopts it if it supersedes the current one.
-    pub(crate) fn config_told(&mut self, cx: &mut Context, config: GroupConfig) {
+    pub(crate) fn handle_config(&mut self, cx: &mut Context, config: GroupConfig) {
         if self.is_replaced_by(&config) {
             self.adopt(cx, config);
         }
     }
 
     /// Resumes the work that was waiting for a recent response from meta.
-    pub(crate) fn meta_answered(&mut self, cx: &mut Context) {
+    pub(crate) fn resume_after_meta(&mut self, cx: &mut Context) {
         self.reconsider(cx);
         if self.phase.is_comparing() {
             self.touch(cx);
@@ -229,7 +229,7 @@ impl Group {
     }
 
     /// Applies meta's decision on the proposed configuration change.
-    pub(crate) fn change_answered(&mut self, cx: &mut Context, outcome: ChangeOutcome) {
+    pub(crate) fn handle_change_outcome(&mut self, cx: &mut Context, outcome: ChangeOutcome) {
         match outcome {
             ChangeOutcome::Committed(config) => {
                 // Unchanged members mean that meta has deferred an admission until the devices confirm it (rule T3), so
@@ -239,10 +239,10 @@ impl Group {
                 }
                 self.adopt(cx, config);
             }
-            ChangeOutcome::Refused { config, words } => {
+            ChangeOutcome::Refused { config, reason } => {
                 let notice = Notice::ChangeRefused {
                     group: self.index,
-                    words,
+                    message: reason,
                 };
                 cx.notice(notice);
                 if self.is_replaced_by(&config) {
@@ -250,7 +250,7 @@ impl Group {
                 }
                 self.change = None;
                 self.change_paused = cx.now + cx.limits.meta_retry_max;
-                self.requorum(cx);
+                self.recheck_quorums(cx);
                 self.update_phase(cx);
             }
         }
@@ -261,7 +261,7 @@ impl Group {
         if !self.can_adopt(cx, &config) {
             return self.await_renewal(cx);
         }
-        for device in config.named() {
+        for device in config.devices() {
             self.place_device(cx, device, &config);
         }
         let members = config.in_sync.iter().chain(&config.joining);
@@ -270,7 +270,7 @@ impl Group {
             let placed = known.any(|known| known == *device);
             assert!(placed, "group {}: no slot is left for member {device}", self.index);
         }
-        let at = |devices: &[DeviceId]| -> Mask {
+        let at = |devices: &[DeviceId]| -> SlotMask {
             self.slots(|replica| devices.contains(&cx.members[replica.member].device))
         };
         let in_sync = at(&config.in_sync);
@@ -280,7 +280,7 @@ impl Group {
         self.change = None;
         self.config = config;
         self.queue_early_reads();
-        if !cx.limits.answer_without_config() {
+        if !cx.limits.respond_without_config() {
             // This must come first, because removing a member below may complete writes and reads.
             self.forget_informed();
         }
@@ -288,10 +288,10 @@ impl Group {
         self.ignored = self.ignored.and(in_sync);
         let writers = self.writers();
         for slot in was_writers.minus(writers).iter() {
-            self.leave(cx, slot);
+            self.remove_member(cx, slot);
         }
         for slot in writers.minus(was_writers).iter() {
-            self.enter(cx, slot);
+            self.add_member(cx, slot);
         }
         for slot in in_sync.minus(was_in_sync).iter() {
             let replica = &mut self.replicas[slot];
@@ -299,22 +299,22 @@ impl Group {
             replica.health.admitted_at = Some(cx.now);
             match replica.is_complete() {
                 true => replica.trust(),
-                false => replica.has_forgotten |= replica.stale,
+                false => replica.has_lost_commits |= replica.stale,
             }
         }
         for slot in writers.iter() {
             self.join(cx, slot);
         }
-        self.tell_config(cx);
+        self.log_config(cx);
         if let Some(reconcile) = self.phase.comparison()
             && !reconcile.participants().minus(in_sync).is_empty()
         {
             self.reconcile_lost(cx);
         }
-        self.requorum(cx);
+        self.recheck_quorums(cx);
         self.update_phase(cx);
         self.touch(cx);
-        self.watch(cx);
+        self.schedule_health_check(cx);
     }
 
     /// Assigns a slot to `device`, and adds the device to the attachment if it is new. `config` is the group's current
@@ -332,7 +332,7 @@ impl Group {
         } else {
             let is_free = |slot: &Slot| {
                 let replica = &self.replicas[*slot];
-                replica.role == Role::Out && !config.names(cx.members[replica.member].device)
+                replica.role == Role::Out && !config.has_device(cx.members[replica.member].device)
             };
             let Some(slot) = self.replicas.keys().find(is_free) else {
                 return;
@@ -348,18 +348,24 @@ impl Group {
     /// Asserts that nothing refers to `slot`, before it is reused for another device.
     fn check_unused(&self, slot: Slot) {
         assert!(
-            !self.writers().or(self.vouchers()).contains(slot),
+            !self.writers().or(self.confirmers()).contains(slot),
             "the slot of a member is not free"
         );
         let open = |write: &WriteState| {
-            let parts = [write.pending, write.owed, write.durable, write.refused, write.doubtful];
+            let parts = [
+                write.pending,
+                write.unsent,
+                write.durable,
+                write.refused,
+                write.doubtful,
+            ];
             parts.iter().any(|part| part.contains(slot))
         };
         assert!(!self.io.writes.values().any(open), "no write names the slot");
     }
 
     /// Sets the in-sync and joining sets, and updates each device's count of groups that it is joining.
-    pub(super) fn set_members(&mut self, cx: &mut Context, in_sync: Mask, joining: Mask) {
+    pub(super) fn set_members(&mut self, cx: &mut Context, in_sync: SlotMask, joining: SlotMask) {
         for slot in self.joining.iter() {
             cx.members[self.replicas[slot].member].joining -= 1;
         }
@@ -370,10 +376,10 @@ impl Group {
     }
 
     /// Removes a device from the group: stops waiting for its responses, and discards all state about it (rule 23).
-    fn leave(&mut self, cx: &mut Context, slot: Slot) {
-        self.give_up_fetches_from(slot);
-        for ask in cx.requests.forget_member(self.index, slot) {
-            self.request_lost(cx, slot, ask, ReadFailure::Lost);
+    fn remove_member(&mut self, cx: &mut Context, slot: Slot) {
+        self.abandon_fetches_from(slot);
+        for query in cx.requests.forget_member(self.index, slot) {
+            self.request_lost(cx, slot, query, ReadFailure::Lost);
         }
         for write in self.io.writes.values_mut() {
             write.left_with |= [write.pending, write.durable, write.doubtful]
@@ -381,7 +387,7 @@ impl Group {
                 .any(|mask| mask.contains(slot));
             for mask in [
                 &mut write.pending,
-                &mut write.owed,
+                &mut write.unsent,
                 &mut write.durable,
                 &mut write.refused,
                 &mut write.doubtful,
@@ -410,12 +416,12 @@ impl Group {
             _ => (health.rejoin_pause * 2).clamp(cx.limits.rejoin_min, cx.limits.rejoin_max),
         };
         (health.rejoin_pause, health.rejoin_at) = (pause, cx.now + pause);
-        (health.troubled_since, health.well_since, health.admitted_at) = (None, None, None);
+        (health.unhealthy_since, health.healthy_since, health.admitted_at) = (None, None, None);
     }
 
     /// Adds a device as a member (rule 21). It receives every write from now on; what it missed is found by comparison
     /// and copied.
-    fn enter(&mut self, cx: &mut Context, slot: Slot) {
+    fn add_member(&mut self, cx: &mut Context, slot: Slot) {
         let role = if self.in_sync.contains(slot) {
             Role::InSync
         } else {
@@ -424,21 +430,21 @@ impl Group {
         let replica = &mut self.replicas[slot];
         replica.reset(role, &cx.limits);
         replica.distrust();
-        (replica.health.troubled_since, replica.health.well_since) = (None, None);
+        (replica.health.unhealthy_since, replica.health.healthy_since) = (None, None);
         let replica = &mut self.replicas[slot];
         for write in self.io.writes.values_mut() {
             if write.acknowledged {
                 // The write's data has been dropped, and the new member's comparison source may not have the write yet.
                 replica.dirty.insert(write.layer, write.range);
             } else {
-                write.owed.insert(slot);
+                write.unsent.insert(slot);
             }
         }
     }
 
     /// Re-evaluates in-flight writes and reads after the quorums have changed: they may be complete, or need other
     /// members.
-    pub(super) fn requorum(&mut self, cx: &mut Context) {
+    pub(super) fn recheck_quorums(&mut self, cx: &mut Context) {
         if cx.fenced.is_some() {
             return;
         }
@@ -447,13 +453,13 @@ impl Group {
             self.end_if_done(cx, seq);
         }
         self.send_open_writes(cx);
-        self.ask_idle_reads(cx);
+        self.send_idle_reads(cx);
         if !self.io.queued.is_empty() {
             self.touch(cx);
         }
     }
 
-    fn tell_config(&mut self, cx: &mut Context) {
+    fn log_config(&mut self, cx: &mut Context) {
         let notice = Notice::Configured {
             group: self.index,
             epoch: self.config.epoch,

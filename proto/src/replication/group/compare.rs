@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use super::listing::{Segment, Stream, is_ended, names_views, next_segment};
-use super::replica::Skipped;
-use super::{Ask, Group, Lost, Mask, Phase, Replica, Slot, Step};
+use super::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
+use super::replica::SkipReason;
+use super::{Group, GroupQuery, LostBlocks, Phase, Replica, Slot, SlotMask, Step};
 use crate::block::{BlockState, Content, Cursor};
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Seq, Version};
@@ -35,7 +35,7 @@ pub(super) struct Comparison {
     cut: Version,
     had_open_writes: bool,
     /// The block list of each compared member, in the order of `slots`.
-    streams: Vec<Stream>,
+    streams: Vec<ListStream>,
     /// Progress: the lists have been merged for all chunks before this one.
     chunk: ChunkIndex,
     merged: bool,
@@ -53,27 +53,27 @@ impl Comparison {
     }
 
     /// Returns the members being compared.
-    pub(super) fn participants(&self) -> Mask {
+    pub(super) fn participants(&self) -> SlotMask {
         self.slots.iter().copied().collect()
     }
 }
 
-/// Returns true if the comparison with id `comparison` must wait for the response to the request `ask`.
-fn holds_up(ask: Ask, comparison: u64) -> bool {
-    match ask {
-        Ask::Reconcile { id } => id == comparison,
-        Ask::Survey { .. } | Ask::CopyRead { .. } | Ask::CopyWrite { .. } => true,
+/// Returns true if the comparison with id `comparison` must wait for the response to the request `next_request`.
+fn blocks_comparison(query: GroupQuery, comparison: u64) -> bool {
+    match query {
+        GroupQuery::Reconcile { id } => id == comparison,
+        GroupQuery::HoleScan { .. } | GroupQuery::CopyRead { .. } | GroupQuery::CopyWrite { .. } => true,
         _ => false,
     }
 }
 
 impl Group {
     /// Starts comparing the replicas of `participants`, which must be sealed and joined and form a seal quorum.
-    pub(super) fn start_reconcile(&mut self, cx: &mut Context, participants: Mask) {
+    pub(super) fn start_reconcile(&mut self, cx: &mut Context, participants: SlotMask) {
         let joined = self.joined().and(self.in_sync);
         assert_eq!(
             participants.minus(joined),
-            Mask::NONE,
+            SlotMask::NONE,
             "only members that have joined are compared"
         );
         assert!(
@@ -82,7 +82,7 @@ impl Group {
         );
         assert!(self.change.is_none(), "no change is under way when a comparison starts");
         self.io.draining = false;
-        self.lost = Lost::new();
+        self.lost = LostBlocks::new();
         for replica in self.replicas.values_mut() {
             replica.forget_blocks(&cx.limits);
         }
@@ -105,12 +105,12 @@ impl Group {
             above: above.max(floor),
             cut: self.last_version(cx),
             had_open_writes: !self.io.open_writes.is_empty(),
-            streams: participants.iter().map(|_| Stream::new()).collect(),
+            streams: participants.iter().map(|_| ListStream::new()).collect(),
             chunk: ChunkIndex(0),
             merged: false,
         });
-        self.tell_phase(cx);
-        self.ask_pages(cx);
+        self.log_phase(cx);
+        self.request_pages(cx);
         self.arm_timeout(cx);
         self.serve_early_from(cx, cx.now + cx.limits.early_after);
         // Members that were behind can receive the in-flight writes now.
@@ -130,22 +130,22 @@ impl Group {
         };
         let participants = reconcile.participants();
         let timeout = cx.limits.reconcile_timeout;
-        let mut stalled = Mask::NONE;
-        let mut late = Mask::NONE;
-        let mut hanging = Mask::NONE;
+        let mut stalled = SlotMask::NONE;
+        let mut late = SlotMask::NONE;
+        let mut hanging = SlotMask::NONE;
         for (_, sent) in cx
             .requests
             .of_group(self.index)
-            .filter(|(ask, _)| holds_up(*ask, reconcile.id))
+            .filter(|(query, _)| blocks_comparison(*query, reconcile.id))
         {
             for slot in sent.to.and(participants).iter() {
-                let silent = self.silent_for(cx, slot, sent.at);
-                if silent >= timeout {
+                let unresponsive = self.unresponsive_for(cx, slot, sent.at);
+                if unresponsive >= timeout {
                     stalled.insert(slot);
-                } else if silent * 2 >= timeout {
+                } else if unresponsive * 2 >= timeout {
                     late.insert(slot);
                 }
-                if silent >= cx.limits.eject_after {
+                if unresponsive >= cx.limits.eject_after {
                     hanging.insert(slot);
                 }
             }
@@ -155,24 +155,24 @@ impl Group {
             late = late.or(stalled);
             stalled = stalled.and(hanging);
         }
-        let others_answer = late.minus(stalled).is_empty();
+        let others_respond = late.minus(stalled).is_empty();
         // An unresponsive member may respond soon. It is worth waiting for, up to a limit, because a replacement device
         // would have to be filled first.
         let enough = if stalled.minus(hanging).is_empty() {
-            self.needed_to_go_on(cx)
+            self.needed_to_continue(cx)
         } else {
             self.compared_min(cx)
         };
-        let skipped = others_answer && self.go_on_comparing_without(cx, stalled, Skipped::Silent, enough);
+        let skipped = others_respond && self.restart_compare_without(cx, stalled, SkipReason::Unresponsive, enough);
         if !skipped {
-            cx.meta.is_wanted |= !cx.is_meta_fresh() && !late.is_empty();
+            cx.meta.needs_refresh |= !cx.is_meta_fresh() && !late.is_empty();
             self.arm_timeout(cx);
         }
     }
 
     /// Returns the time for which a member has made no progress on a request sent at `at`. Its other work for this
     /// attachment counts as progress (rule 73), but only up to `HANG_MAX`, because a single sector may hang.
-    pub(super) fn silent_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
+    pub(super) fn unresponsive_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
         match cx.waited(at) {
             waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
             _ => cx.waited(at.max(cx.members[self.member_at(slot)].progressed)),
@@ -181,25 +181,25 @@ impl Group {
 
     /// Restarts the comparison without the members in `slots`, provided that at least `enough` others are available and
     /// meta is reachable to eject them. Returns true if it did.
-    pub(super) fn go_on_comparing_without(
+    pub(super) fn restart_compare_without(
         &mut self,
         cx: &mut Context,
-        slots: Mask,
-        why: Skipped,
+        slots: SlotMask,
+        why: SkipReason,
         enough: usize,
     ) -> bool {
         // No member can be ejected without meta, so skipping one would be pointless.
         let fresh = cx.is_meta_fresh();
-        cx.meta.is_wanted |= !fresh && !slots.is_empty();
+        cx.meta.needs_refresh |= !fresh && !slots.is_empty();
         // Also include members that have joined since, and those that rejected requests earlier but may have recovered.
-        let refused = self.slots(|replica| replica.joined && replica.skipped == Some(Skipped::Refused));
+        let refused = self.slots(|replica| replica.joined && replica.skipped == Some(SkipReason::Refused));
         let willing = refused.iter().filter(|slot| !self.is_refusing(cx, *slot));
-        let willing = willing.collect::<Mask>().and(self.in_sync).minus(self.ignored);
+        let willing = willing.collect::<SlotMask>().and(self.in_sync).minus(self.ignored);
         let rest = self.present().or(willing).minus(slots);
         if slots.is_empty() || !fresh || rest.len() < enough {
             return false;
         }
-        let since = self.opening.enough_since;
+        let since = self.startup.enough_since;
         for slot in rest.iter() {
             self.replicas[slot].skipped = None;
         }
@@ -207,7 +207,7 @@ impl Group {
             self.skip(cx, slot, why);
         }
         self.reconcile_lost(cx);
-        self.opening.enough_since = since;
+        self.startup.enough_since = since;
         true
     }
 
@@ -222,7 +222,7 @@ impl Group {
     }
 
     /// Excludes a member from the next comparison, and logs that.
-    fn skip(&mut self, cx: &mut Context, slot: Slot, why: Skipped) {
+    fn skip(&mut self, cx: &mut Context, slot: Slot, why: SkipReason) {
         let replica = &mut self.replicas[slot];
         replica.skipped = Some(why);
         let group = self.index;
@@ -231,16 +231,16 @@ impl Group {
     }
 
     /// Handles any response from a member: if it was skipped as unresponsive, it is included in the comparison again.
-    pub(crate) fn heard(&mut self, cx: &mut Context, slot: Slot) {
+    pub(crate) fn note_response(&mut self, cx: &mut Context, slot: Slot) {
         let skipped = &mut self.replicas[slot].skipped;
-        if skipped.take_if(|why| *why == Skipped::Silent).is_some() {
-            self.take_late(cx, slot);
+        if skipped.take_if(|why| *why == SkipReason::Unresponsive).is_some() {
+            self.include_late_member(cx, slot);
             self.update_phase(cx);
             self.touch(cx);
         }
     }
 
-    fn ask_pages(&mut self, cx: &mut Context) {
+    fn request_pages(&mut self, cx: &mut Context) {
         for i in 0..self.replicas.len() {
             let Some(reconcile) = self.phase.comparison_mut() else {
                 return;
@@ -248,8 +248,8 @@ impl Group {
             let (id, above, Some(slot)) = (reconcile.id, reconcile.above, reconcile.slots.get(i).copied()) else {
                 return;
             };
-            if let Some(from) = reconcile.streams[i].ask() {
-                let what = Ask::Reconcile { id };
+            if let Some(from) = reconcile.streams[i].next_request() {
+                let what = GroupQuery::Reconcile { id };
                 self.collect(cx, slot, (from, Cursor::END), above, what);
             }
         }
@@ -263,7 +263,7 @@ impl Group {
         slot: Slot,
         (from, to): (Cursor, Cursor),
         above: Version,
-        ask: Ask,
+        query: GroupQuery,
     ) {
         let collect = Message::Collect(Collect {
             holder: cx.holder,
@@ -273,7 +273,7 @@ impl Group {
             above,
             blocks: Blocks::Born(cx.views.number),
         });
-        self.send(cx, Mask::one(slot), Class::Repair, collect, ask);
+        self.send(cx, SlotMask::one(slot), Class::Repair, collect, query);
     }
 
     /// Handles a page of a member's block list for the comparison `id`.
@@ -285,9 +285,9 @@ impl Group {
         let i = reconcile.slots.iter().position(|other| *other == slot);
         let i = i.expect("only compared members were asked");
         let is_long = page.next.is_some();
-        if !names_views(&page, &cx.views.table) || !reconcile.streams[i].take(page) {
+        if !has_only_known_views(&page, &cx.views.table) || !reconcile.streams[i].take(page) {
             let m = self.replicas[slot].member;
-            cx.refused(m, "it listed its blocks out of order, or in unknown views".to_string());
+            cx.log_refusal(m, "it listed its blocks out of order, or in unknown views".to_string());
             return self.reconcile_lost(cx);
         }
         if is_long {
@@ -298,9 +298,10 @@ impl Group {
 
     /// Advances the comparison, pausing for copies while a dirty map is full. At the end, either serves the group or
     /// plans to eject the members that were not compared.
-    pub(super) fn go_on_reconcile(&mut self, cx: &mut Context) {
-        let has_room =
-            |group: &Group, participants: Mask| participants.iter().all(|slot| group.replicas[slot].dirty.has_room());
+    pub(super) fn advance_reconcile(&mut self, cx: &mut Context) {
+        let has_room = |group: &Group, participants: SlotMask| {
+            participants.iter().all(|slot| group.replicas[slot].dirty.has_room())
+        };
         let Some(participants) = self.phase.comparison().map(Comparison::participants) else {
             return;
         };
@@ -320,7 +321,7 @@ impl Group {
         }
         let merged = self.phase.comparison().is_some_and(Comparison::is_merged);
         if !merged {
-            return self.ask_pages(cx);
+            return self.request_pages(cx);
         }
         let mut equal = participants.iter().map(|slot| &self.replicas[slot]);
         if equal.all(Replica::is_complete) {
@@ -361,7 +362,7 @@ impl Group {
                 self.replicas[slot].dirty.insert(layer, range);
             }
             if is_damaged(state) {
-                self.tell_damages(cx, slot, &[(layer, range)]);
+                self.report_damaged_range(cx, slot, &[(layer, range)]);
             }
         }
     }
@@ -371,7 +372,7 @@ impl Group {
     pub(super) fn note_lost(&mut self, cx: &Context, layer: Layer, range: BlockRange, version: Version) {
         let before_writes = Version::new(cx.holder.generation, Seq::default());
         match self.has_written_early() {
-            true => self.lost.bury(version.max(before_writes), layer, range),
+            true => self.lost.presume_lost(version.max(before_writes), layer, range),
             false => self.lost.insert(layer, range),
         }
     }
@@ -384,7 +385,7 @@ impl Group {
 
     /// Finishes the comparison once `participants` are equal: serves the group, restarts with members that arrived
     /// late, or plans to eject the rest.
-    fn reconciled(&mut self, cx: &mut Context, participants: Mask) {
+    fn reconciled(&mut self, cx: &mut Context, participants: SlotMask) {
         if self.in_sync == participants {
             if self.change.is_none() {
                 self.serve(cx);
@@ -392,20 +393,20 @@ impl Group {
             return;
         }
         let came = self.present().minus(participants);
-        let settled = self.change.is_some_and(|change| change.step != Step::Wanted);
+        let settled = self.change.is_some_and(|change| change.step != Step::Planned);
         let few = participants.len() < self.compared_min(cx);
-        if settled || came.is_empty() || !few && self.opening.restarts >= cx.limits.reconcile_restarts_max {
+        if settled || came.is_empty() || !few && self.startup.restarts >= cx.limits.reconcile_restarts_max {
             return self.reconsider(cx);
         }
         // Compare the members that arrived in the meantime too, instead of ejecting them.
-        self.opening.restarts += 1;
+        self.startup.restarts += 1;
         (self.change, self.phase) = (None, Phase::Waiting);
         self.update_phase(cx);
     }
 
     /// Returns the new in-sync set that excludes the members that were not compared. `None` if all were compared, or
     /// until the copies among the compared members are durable (rule 10).
-    pub(super) fn reconciled_in_sync(&self, cx: &Context) -> Option<Mask> {
+    pub(super) fn reconciled_in_sync(&self, cx: &Context) -> Option<SlotMask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.merged)?;
         let participants = reconcile.participants();
         let mut equal = participants.iter().map(|slot| &self.replicas[slot]);
@@ -421,8 +422,8 @@ impl Group {
             return;
         }
         self.phase = Phase::Waiting;
-        self.opening.enough_since = None;
-        if self.change.is_some_and(|change| change.step == Step::Wanted) {
+        self.startup.enough_since = None;
+        if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;
         }
         for replica in self.replicas.values_mut() {
@@ -430,6 +431,6 @@ impl Group {
             replica.jobs.clear();
         }
         self.arm_retry(cx);
-        self.tell_phase(cx);
+        self.log_phase(cx);
     }
 }

@@ -9,7 +9,7 @@ use crate::block::{BlockState, Content};
 use crate::buffer::BlockBuf;
 use crate::checksum::Checksum;
 use crate::limits::BLOCK_BYTES;
-use crate::message::{ReadAnswer, WriteData};
+use crate::message::{ReadResponse, WriteData};
 use crate::replication::api::ReadOutcome;
 use crate::replication::attachment::context::Context;
 use crate::replication::lineage::OriginBlocks;
@@ -17,10 +17,10 @@ use crate::units::BlockRange;
 
 /// The newest version of each block of a range, over the read responses received so far.
 #[derive(Default)]
-pub(super) struct Answers(Vec<Newest>);
+pub(super) struct MergedReads(Vec<NewestBlock>);
 
 /// The newest version of one block among the read responses.
-pub(super) struct Newest {
+pub(super) struct NewestBlock {
     pub(super) state: BlockState,
     /// The block's content; empty unless its state is `Data`.
     bytes: Bytes,
@@ -28,19 +28,19 @@ pub(super) struct Newest {
     pub(super) is_agreed: bool,
 }
 
-impl Answers {
+impl MergedReads {
     /// Merges in a read response whose checksums have been verified.
-    pub(super) fn add(&mut self, answer: &ReadAnswer) {
+    pub(super) fn add(&mut self, response: &ReadResponse) {
         let mut data = 0..;
-        for (i, state) in answer.blocks.iter().copied().enumerate() {
+        for (i, state) in response.blocks.iter().copied().enumerate() {
             let bytes = match state.content {
-                Content::Data(_) => data.next().and_then(|index| block_of(&answer.bytes, index)),
+                Content::Data(_) => data.next().and_then(|index| block_of(&response.bytes, index)),
                 _ => None,
             };
             let bytes = bytes.unwrap_or_default();
             let is_agreed = true;
             let Some(known) = self.0.get_mut(i) else {
-                self.0.push(Newest {
+                self.0.push(NewestBlock {
                     state,
                     bytes,
                     is_agreed,
@@ -65,7 +65,7 @@ impl Answers {
     }
 
     /// Returns the content of the blocks of `range` that `is_wanted` selects for rewriting.
-    pub(super) fn content(&self, range: BlockRange, is_wanted: impl Fn(&Newest) -> bool) -> OldContent {
+    pub(super) fn content(&self, range: BlockRange, is_wanted: impl Fn(&NewestBlock) -> bool) -> OldContent {
         let mut content = OldContent::default();
         let mut start = range.start();
         for run in self.0.chunk_by(|a, b| is_wanted(a) == is_wanted(b)) {
@@ -80,7 +80,7 @@ impl Answers {
     }
 }
 
-fn outcome(blocks: &[Newest]) -> ReadOutcome {
+fn outcome(blocks: &[NewestBlock]) -> ReadOutcome {
     let data = blocks.iter().filter(|block| !block.bytes.is_empty());
     ReadOutcome {
         blocks: blocks.iter().map(|block| block.state).collect(),
@@ -131,13 +131,13 @@ impl OldContent {
     }
 
     /// Returns the next range that must be read from the clone's origin, if any.
-    pub(super) fn wanted(&self, cx: &Context) -> Option<BlockRange> {
+    pub(super) fn next_origin_range(&self, cx: &Context) -> Option<BlockRange> {
         let mut unwritten = self.parts.iter().filter(|(_, data)| data.is_none());
         unwritten.find_map(|(range, _)| within_origin(cx, *range))
     }
 
     /// Fills in `blocks` read from the clone's origin, which cover a prefix of a range returned by
-    /// [wanted](Self::wanted).
+    /// [wanted](Self::next_origin_range).
     pub(super) fn take_origin(&mut self, wanted: BlockRange, blocks: OriginBlocks) {
         let place = self.parts.iter().position(|(part, _)| part.overlaps(&wanted));
         let (part, _) = self.parts.swap_remove(place.expect("it was wanted"));

@@ -53,7 +53,7 @@ impl DirtyMap {
     pub(super) fn insert(&mut self, layer: Layer, range: BlockRange) {
         let needs_run = || self.touching(layer, range).next().is_none();
         match self.is_full() && needs_run() {
-            true => self.put_back(layer, BlockRange::whole(range.chunk())),
+            true => self.put_back(layer, BlockRange::full_chunk(range.chunk())),
             false => self.put_back(layer, range),
         }
     }
@@ -114,7 +114,7 @@ impl DirtyMap {
         })
     }
 
-    /// Returns true if the set has a block of `range` in any layer that satisfies `is_meant`.
+    /// Returns true if the set has a block of `range` in any layer that satisfies `matches_key`.
     pub(super) fn intersects_any(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.is_empty()
             && self
@@ -127,7 +127,7 @@ impl DirtyMap {
     }
 
     /// Clears the flag in `left` (one per block of `range`) for each block that is in the set.
-    pub(super) fn take_out(&self, layer: Layer, range: BlockRange, left: &mut [bool]) {
+    pub(super) fn clear_dirty_flags(&self, layer: Layer, range: BlockRange, left: &mut [bool]) {
         let index = |block: u32| (block.clamp(range.start(), range.end()) - range.start()) as usize;
         for (start, end) in self.overlapping(layer, range) {
             left[index(start)..index(end)].fill(false);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn without_room_a_chunk_is_lacking_as_a_whole_until_all_of_it_is_taken_out() {
+    fn full_map_keeps_entire_chunk_dirty_until_all_of_it_is_taken() {
         let mut dirty = DirtyMap::new(1);
         dirty.insert(Layer(0), range(0, 5, 1));
         dirty.insert(Layer(0), range(1, 5, 1));
@@ -204,11 +204,11 @@ mod tests {
             dirty.run_from(ChunkIndex(1), Layer(0), 100, 64),
             Some((Layer(0), range(1, 100, 64)))
         );
-        dirty.remove(Layer(0), BlockRange::whole(ChunkIndex(1)));
+        dirty.remove(Layer(0), BlockRange::full_chunk(ChunkIndex(1)));
         dirty.put_back(Layer(0), range(1, 100, 64));
         assert_eq!(dirty.blocks(), 65, "what is put back is noted exactly");
         dirty.remove(Layer(0), range(0, 5, 1));
-        dirty.remove(Layer(0), BlockRange::whole(ChunkIndex(1)));
+        dirty.remove(Layer(0), BlockRange::full_chunk(ChunkIndex(1)));
         assert!(dirty.is_empty());
         assert_eq!(dirty.blocks(), 0);
     }
@@ -237,7 +237,7 @@ mod tests {
             prop_assert_eq!(dirty.blocks(), model.len() as u64);
             prop_assert_eq!(dirty.is_empty(), model.is_empty());
             let mut left = vec![true; 300];
-            dirty.take_out(Layer(1), range(1, 10, 300), &mut left);
+            dirty.clear_dirty_flags(Layer(1), range(1, 10, 300), &mut left);
             let is_left = |block: u32| !model.contains(&(1, block));
             prop_assert!((10..310).map(is_left).eq(left));
             let mut found = BTreeSet::new();

@@ -15,12 +15,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::content::{Answers, Newest, OldContent};
+use super::content::{MergedReads, NewestBlock, OldContent};
 use super::read::bad_blocks;
-use super::{Ask, Group, Mask, Phase, Slot, Waiter};
+use super::{Group, GroupQuery, Phase, Slot, SlotMask, Waiter};
 use crate::block::Content;
 use crate::frame::Class;
-use crate::message::{Blocks, Message, Read, ReadAnswer};
+use crate::message::{Blocks, Message, Read, ReadResponse};
 use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -31,14 +31,14 @@ use crate::units::BlockRange;
 
 /// A group's early reads (those running before its replica comparison has finished) and deferred operations.
 #[derive(Default)]
-pub(super) struct Early {
+pub(super) struct EarlyIo {
     /// In-flight early reads, by read number. They never overlap, because each might write back different content.
     reads: BTreeMap<u64, EarlyRead>,
     /// Operations that could not run before the comparison finished. They are retried after a pause.
     deferred: VecDeque<(OpToken, Operation)>,
 }
 
-impl Early {
+impl EarlyIo {
     /// Returns the number of early reads and deferred operations.
     pub(super) fn len(&self) -> usize {
         self.reads.len() + self.deferred.len()
@@ -64,18 +64,18 @@ struct EarlyRead {
     began: RequestId,
     began_at: Time,
     /// Members to which the read was sent.
-    asked: Mask,
+    queried: SlotMask,
     /// Members whose response is still outstanding.
-    awaited: Mask,
+    awaited: SlotMask,
     /// Members that returned a usable response.
-    heard: Mask,
-    answers: Answers,
+    responded: SlotMask,
+    merged: MergedReads,
     stage: Stage,
 }
 
 enum Stage {
     /// Waiting for the members' read responses.
-    Asking,
+    Reading,
     /// Reading this range from the clone's origin, to complete the content for the write-back.
     Origin(OriginRead, BlockRange, OldContent),
     /// Writing back; `left` writes are not acknowledged yet.
@@ -85,8 +85,8 @@ enum Stage {
 impl Group {
     /// Schedules early I/O to start no later than `at`, even if the replicas are not equal by then.
     pub(super) fn serve_early_from(&mut self, cx: &mut Context, at: Time) {
-        if self.opening.early_at.is_none_or(|known| at < known) && !cx.limits.no_early_io() {
-            self.opening.early_at = Some(at);
+        if self.startup.early_at.is_none_or(|known| at < known) && !cx.limits.no_early_io() {
+            self.startup.early_at = Some(at);
             cx.timers.set_if_earlier(Timer::Early(self.index), at);
         }
     }
@@ -94,40 +94,40 @@ impl Group {
     /// Returns true if operations may start now as early I/O, although the group is not served yet.
     fn is_early(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Waiting | Phase::Comparing(_))
-            && self.opening.early_at.is_some_and(|at| at <= cx.now)
+            && self.startup.early_at.is_some_and(|at| at <= cx.now)
             && self.ignored.is_empty()
             && self.is_write_quorum(&cx.settings, self.joined().and(self.informed))
     }
 
-    /// Returns true if a caller is blocked until the group is served, assuming that the members in `silent` never
+    /// Returns true if a caller is blocked until the group is served, assuming that the members in `unresponsive` never
     /// respond. If not, these members get a longer timeout (rule 73).
-    pub(super) fn is_awaited(&self, cx: &Context, silent: Mask) -> bool {
-        let can_write = self.is_write_quorum(&cx.settings, self.joined().minus(silent));
-        self.opening.is_awaited || (self.is_busy() && !can_write) || cx.limits.impatient()
+    pub(super) fn is_awaited(&self, cx: &Context, unresponsive: SlotMask) -> bool {
+        let can_write = self.is_write_quorum(&cx.settings, self.joined().minus(unresponsive));
+        self.startup.is_awaited || (self.is_busy() && !can_write) || cx.limits.impatient()
     }
 
     /// Records that a snapshot, rollback or snapshot reader is waiting for the group to be served, which shortens the
     /// timeouts for missing members.
-    pub(crate) fn hurry(&mut self) {
-        self.opening.is_awaited |= !self.phase.is_serving();
+    pub(crate) fn shorten_waits(&mut self) {
+        self.startup.is_awaited |= !self.phase.is_serving();
     }
 
     /// Handles the early I/O timer: re-evaluates early reads that timed out or can query another member, and starts
     /// early I/O if it is due.
-    pub(crate) fn look_at_early(&mut self, cx: &mut Context) {
+    pub(crate) fn handle_early_timer(&mut self, cx: &mut Context) {
         let reads: Vec<u64> = self.io.early.reads.keys().copied().collect();
         reads.into_iter().for_each(|read| self.decide_early(cx, read));
         self.touch(cx);
     }
 
     /// Starts all queued operations that can run now, normally or as early I/O.
-    pub(super) fn go_on_early(&mut self, cx: &mut Context) {
+    pub(super) fn advance_early(&mut self, cx: &mut Context) {
         if self.io.queued.is_empty() {
             return;
         }
         let is_served = self.phase.is_serving() && !self.io.draining;
         if !is_served && !self.is_early(cx) {
-            if let Some(at) = self.opening.early_at.filter(|at| *at > cx.now) {
+            if let Some(at) = self.startup.early_at.filter(|at| *at > cx.now) {
                 cx.timers.set_if_earlier(Timer::Early(self.index), at);
             }
             return;
@@ -155,7 +155,7 @@ impl Group {
 
     fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         let is_long = |at: Time| cx.now.saturating_since(at) >= LIST_TIMEOUT;
-        let is_long = self.opening.early_at.is_some_and(is_long);
+        let is_long = self.startup.early_at.is_some_and(is_long);
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
             // Each rejected write may use up part of a full member's reserve.
@@ -183,7 +183,7 @@ impl Group {
 
     fn defer(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         self.io.early.deferred.push_back((op, operation));
-        self.hurry();
+        self.shorten_waits();
         self.arm_retry(cx);
     }
 
@@ -213,11 +213,11 @@ impl Group {
 
     /// Returns the in-sync members whose read responses are trustworthy: those that have not lost acknowledged writes
     /// (rule 27). Replicas created at this attach count only if all are, in which case the volume is new.
-    pub(super) fn witnesses(&self) -> Mask {
+    pub(super) fn witnesses(&self) -> SlotMask {
         let joined = self.joined().and(self.in_sync);
         let with_past = joined.minus(self.slots(|replica| replica.is_new));
         let trusted = if with_past.is_empty() { joined } else { with_past };
-        trusted.minus(self.slots(|replica| replica.has_forgotten))
+        trusted.minus(self.slots(|replica| replica.has_lost_commits))
     }
 
     fn start_early_read(&mut self, cx: &mut Context, op: OpToken, range: BlockRange) {
@@ -228,52 +228,58 @@ impl Group {
             range,
             began: cx.requests.next(),
             began_at: cx.now,
-            asked: Mask::NONE,
-            awaited: Mask::NONE,
-            heard: Mask::NONE,
-            answers: Answers::default(),
-            stage: Stage::Asking,
+            queried: SlotMask::NONE,
+            awaited: SlotMask::NONE,
+            responded: SlotMask::NONE,
+            merged: MergedReads::default(),
+            stage: Stage::Reading,
         };
         self.io.early.reads.insert(read, state);
         let prompt = self.witnesses().minus(self.slots(|replica| replica.is_late));
-        self.ask_early(cx, read, prompt);
+        self.send_early_read(cx, read, prompt);
         self.decide_early(cx, read);
     }
 
-    fn ask_early(&mut self, cx: &mut Context, read: u64, to: Mask) {
+    fn send_early_read(&mut self, cx: &mut Context, read: u64, to: SlotMask) {
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
-        let to = to.minus(state.asked);
+        let to = to.minus(state.queried);
         if to.is_empty() {
             return;
         }
-        (state.asked, state.awaited) = (state.asked.or(to), state.awaited.or(to));
+        (state.queried, state.awaited) = (state.queried.or(to), state.awaited.or(to));
         let message = Message::Read(Read {
             holder: cx.holder,
             group: self.index,
             layer: cx.head(),
             range: state.range,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         });
-        self.send(cx, to, Class::Guest, message, Ask::EarlyRead { read });
+        self.send(cx, to, Class::Guest, message, GroupQuery::EarlyRead { read });
     }
 
-    /// Handles a member's response to an early read. `answer` is `None` if it rejected the read or will not respond.
-    pub(super) fn early_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, answer: Option<ReadAnswer>) {
+    /// Handles a member's response to an early read. `response` is `None` if it rejected the read or will not respond.
+    pub(super) fn handle_early_response(
+        &mut self,
+        cx: &mut Context,
+        read: u64,
+        slot: Slot,
+        response: Option<ReadResponse>,
+    ) {
         self.replicas[slot].is_late = false;
         let state = self.io.early.reads.get_mut(&read);
-        let Some(state) = state.filter(|state| matches!(state.stage, Stage::Asking)) else {
+        let Some(state) = state.filter(|state| matches!(state.stage, Stage::Reading)) else {
             return;
         };
         state.awaited.remove(slot);
         // A response that was corrupted in transit counts as no response (rule 39).
-        let is_good = |answer: &ReadAnswer| {
-            let is_damaged = |block: &u32| answer.blocks[*block as usize].content == Content::Damaged;
-            answer.blocks.len() == state.range.count() as usize
-                && bad_blocks(cx.settings.id, state.range, answer).iter().all(is_damaged)
+        let is_good = |response: &ReadResponse| {
+            let is_damaged = |block: &u32| response.blocks[*block as usize].content == Content::Damaged;
+            response.blocks.len() == state.range.count() as usize
+                && bad_blocks(cx.settings.id, state.range, response).iter().all(is_damaged)
         };
-        if let Some(answer) = answer.filter(is_good) {
-            state.heard.insert(slot);
-            state.answers.add(&answer);
+        if let Some(response) = response.filter(is_good) {
+            state.responded.insert(slot);
+            state.merged.add(&response);
         }
         self.decide_early(cx, read);
     }
@@ -282,11 +288,11 @@ impl Group {
     /// or defers it.
     fn decide_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get(&read);
-        let Some(state) = state.filter(|state| matches!(state.stage, Stage::Asking)) else {
+        let Some(state) = state.filter(|state| matches!(state.stage, Stage::Reading)) else {
             return;
         };
         let awaited = state.awaited;
-        let heard = state.heard;
+        let responded = state.responded;
         let needed = match cx.limits.early_read_of_one() {
             true => 1,
             false => cx.settings.quorums.seal(self.in_sync.len()),
@@ -295,17 +301,17 @@ impl Group {
         let is_overdue = until <= cx.now;
         if !awaited.is_empty() && !is_overdue {
             cx.timers.set_if_earlier(Timer::Early(self.index), until);
-            if heard.or(awaited).len() >= needed {
+            if responded.or(awaited).len() >= needed {
                 return;
             }
         }
-        if heard.len() >= needed {
+        if responded.len() >= needed {
             // Later reads do not wait for these members until they have responded.
             awaited.iter().for_each(|slot| self.replicas[slot].is_late = true);
             return self.settle(cx, read);
         }
-        self.ask_early(cx, read, self.witnesses());
-        if heard.or(self.io.early.reads[&read].awaited).len() < needed {
+        self.send_early_read(cx, read, self.witnesses());
+        if responded.or(self.io.early.reads[&read].awaited).len() < needed {
             self.defer_read(cx, read);
         }
     }
@@ -314,19 +320,19 @@ impl Group {
     /// Otherwise writes them back first (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
-        if state.answers.has_damage() {
+        if state.merged.has_damage() {
             // Only a full comparison can determine whether the block is lost (rule 37).
             return self.defer_read(cx, read);
         }
         let is_everybody =
-            self.vouchers().minus(state.heard).is_empty() && self.opening.repairs.are_covered_by(state.heard);
+            self.confirmers().minus(state.responded).is_empty() && self.startup.repairs.are_covered_by(state.responded);
         // No write of these blocks is in flight (rule 15), so any version of this generation was acknowledged.
-        let is_settled = |block: &Newest| {
+        let is_settled = |block: &NewestBlock| {
             (is_everybody && block.is_agreed)
                 || block.state.version.generation() == cx.holder.generation
                 || cx.limits.no_write_back()
         };
-        match state.answers.content(state.range, |block| !is_settled(block)) {
+        match state.merged.content(state.range, |block| !is_settled(block)) {
             content if content.is_empty() => self.end_early(cx, read),
             content => self.write_back(cx, read, content),
         }
@@ -337,10 +343,12 @@ impl Group {
         if self.has_full_member(cx) || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
         }
-        let asked = content.wanted(cx).map(|range| (self.read_origin(cx, range), range));
+        let origin_read = content
+            .next_origin_range(cx)
+            .map(|range| (self.read_origin(cx, range), range));
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
-        if let Some((asked, range)) = asked {
-            state.stage = Stage::Origin(asked, range, content);
+        if let Some((origin_read, range)) = origin_read {
+            state.stage = Stage::Origin(origin_read, range, content);
             return;
         }
         let writes = content.into_writes();
@@ -354,17 +362,17 @@ impl Group {
         }
     }
 
-    /// Returns the early read that issued the origin read `asked`, if any.
-    pub(super) fn early_asker(&self, asked: OriginRead) -> Option<u64> {
-        let is_asker = |state: &EarlyRead| matches!(state.stage, Stage::Origin(own, ..) if own == asked);
+    /// Returns the early read that issued the origin read `queried`, if any.
+    pub(super) fn early_read_for_origin(&self, origin_read: OriginRead) -> Option<u64> {
+        let is_requester = |state: &EarlyRead| matches!(state.stage, Stage::Origin(own, ..) if own == origin_read);
         let mut reads = self.io.early.reads.iter();
-        reads.find(|(_, state)| is_asker(state)).map(|(read, _)| *read)
+        reads.find(|(_, state)| is_requester(state)).map(|(read, _)| *read)
     }
 
     /// Continues an early read's write-back with the blocks read from the clone's origin.
     pub(super) fn early_origin_read(&mut self, cx: &mut Context, read: u64, blocks: Option<OriginBlocks>) {
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
-        match (std::mem::replace(&mut state.stage, Stage::Asking), blocks) {
+        match (std::mem::replace(&mut state.stage, Stage::Reading), blocks) {
             (Stage::Origin(_, range, mut content), Some(blocks)) => {
                 content.take_origin(range, blocks);
                 self.write_back(cx, read, content);
@@ -387,7 +395,7 @@ impl Group {
 
     fn end_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.remove(&read).expect("the caller has it");
-        self.return_read(cx, state.op, state.range, state.began, state.answers.outcome());
+        self.return_read(cx, state.op, state.range, state.began, state.merged.outcome());
         self.touch(cx);
     }
 }

@@ -4,9 +4,9 @@
 //! attach compares version 1, even without a watermark. Therefore *each* member lists its own holes and must accept
 //! every copy. The walk over the origin restarts whenever a member's content is unknown.
 
-use super::{Ask, DirtyMap, Group, Mask, Slot};
+use super::{DirtyMap, Group, GroupQuery, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
-use crate::buffer::joined;
+use crate::buffer::concat;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, CommitSeq, Version};
 use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX, VOLUME_BYTES_MAX};
@@ -39,7 +39,7 @@ struct Step {
     /// Blocks that some member lacks and that have not been sent yet.
     holes: DirtyMap,
     /// Members that have not yet responded to the list request or to the latest copy.
-    awaited: Mask,
+    awaited: SlotMask,
     /// The in-flight read from the origin, and its range.
     reading: Option<(OriginRead, BlockRange)>,
 }
@@ -78,9 +78,9 @@ impl Group {
 
     /// Returns the members whose flattening copies are not known to be in a checkpoint. A disk cache that lies about
     /// flushes could lose these copies unnoticed.
-    pub(crate) fn without_checkpoint(&self, cx: &Context) -> Mask {
+    pub(crate) fn without_checkpoint(&self, cx: &Context) -> SlotMask {
         let filled = self.flatten.filled.iter().flatten();
-        let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].viewing.has_checkpoint(*commit));
+        let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].view_sync.has_checkpoint(*commit));
         self.members_to_fill(cx).minus(safe.map(|(slot, _)| *slot).collect())
     }
 
@@ -89,14 +89,14 @@ impl Group {
     }
 
     /// Advances flattening: reads the next hole's blocks from the origin, or starts the next step.
-    pub(super) fn go_on_flatten(&mut self, cx: &mut Context) {
+    pub(super) fn advance_flatten(&mut self, cx: &mut Context) {
         if !cx.flattens() || !cx.is_active() || !self.knows_members() {
             self.flatten = Flatten::default();
             return;
         }
         // Wait for resyncs to finish, because a resync copy may still turn a block into a hole.
         let able =
-            self.slots(|replica| replica.joined && !replica.silent && (!replica.resync || replica.is_complete()));
+            self.slots(|replica| replica.joined && !replica.unresponsive && (!replica.resync || replica.is_complete()));
         if self.flatten.filled.is_some() || !self.in_sync.minus(able).is_empty() {
             return;
         }
@@ -133,7 +133,7 @@ impl Group {
         let Some(range) = rest.and_then(|rest| within_origin(cx, rest)) else {
             let commit = |slot| (slot, cx.members[self.member_at(slot)].commit);
             self.flatten.filled = Some(self.in_sync.iter().map(commit).collect());
-            return cx.look_at_views_soon();
+            return cx.schedule_view_check();
         };
         let id = self.next_job;
         let layer = cx.views.table.oldest();
@@ -147,7 +147,7 @@ impl Group {
                 layer,
                 block,
             },
-            to: Cursor::behind(layer, &range),
+            to: Cursor::after(layer, &range),
             above: Version::ZERO,
             blocks: Blocks::Born(cx.views.number),
         };
@@ -158,11 +158,17 @@ impl Group {
             awaited,
             reading: None,
         });
-        self.send(cx, awaited, Class::Repair, Message::Collect(list), Ask::Holes { id });
-        self.watch(cx);
+        self.send(
+            cx,
+            awaited,
+            Class::Repair,
+            Message::Collect(list),
+            GroupQuery::Holes { id },
+        );
+        self.schedule_health_check(cx);
     }
 
-    fn members_to_fill(&self, cx: &Context) -> Mask {
+    fn members_to_fill(&self, cx: &Context) -> SlotMask {
         match cx.limits.origin_ended_early() {
             true => self
                 .in_sync
@@ -182,7 +188,7 @@ impl Group {
         let chunk = step.range.chunk();
         let start = step.range.start();
         let between = |start: u32, end: u32| BlockRange::new(chunk, start, end.saturating_sub(start));
-        if let Some(next) = page.next.filter(|next| *next < Cursor::behind(layer, &step.range)) {
+        if let Some(next) = page.next.filter(|next| *next < Cursor::after(layer, &step.range)) {
             let Some(listed) = between(start, next.block).filter(|_| (next.chunk, next.layer) == (chunk, layer)) else {
                 return self.flatten_failed(cx, id);
             };
@@ -204,7 +210,7 @@ impl Group {
             }
             known = known.max(to);
         }
-        self.flatten_answered(cx, id, slot);
+        self.handle_flatten_response(cx, id, slot);
     }
 
     /// Requests `range` from the clone's origin, and returns the id of that read.
@@ -221,24 +227,24 @@ impl Group {
     /// Handles the result of an origin read, which belongs to flattening, an early read, or the undo of a rejected
     /// write.
     pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
-        if let Some(asker) = self.early_asker(read) {
-            return self.early_origin_read(cx, asker, blocks);
+        if let Some(requester) = self.early_read_for_origin(read) {
+            return self.early_origin_read(cx, requester, blocks);
         }
         let to = self.members_to_fill(cx);
         let can_send = to.minus(self.joined()).is_empty() && cx.is_active();
-        let is_asker = |step: &&mut Step| step.reading.is_some_and(|(asked, _)| asked == read);
-        let Some(step) = self.flatten.step.as_mut().filter(is_asker) else {
+        let is_requester = |step: &&mut Step| step.reading.is_some_and(|(requested, _)| requested == read);
+        let Some(step) = self.flatten.step.as_mut().filter(is_requester) else {
             return self.undo_origin_read(cx, read, blocks);
         };
         let id = step.id;
-        let (_, asked) = step.reading.take().expect("it has asked");
-        if blocks.is_none() && self.flatten.unreadable.replace(asked) != Some(asked) {
-            cx.notice(Notice::OriginUnreadable(asked));
+        let (_, requested) = step.reading.take().expect("it has asked");
+        if blocks.is_none() && self.flatten.unreadable.replace(requested) != Some(requested) {
+            cx.notice(Notice::OriginUnreadable(requested));
         }
         let Some(blocks) = blocks.filter(|_| can_send) else {
             return self.flatten_failed(cx, id);
         };
-        let range = covered(asked, &blocks);
+        let range = covered(requested, &blocks);
         let layer = cx.views.table.oldest();
         let table = cx.views.number;
         step.holes.remove(layer, range);
@@ -263,7 +269,7 @@ impl Group {
             OriginBlocks::Read(read) => {
                 cx.note_copy(range.count());
                 let blocks = read.blocks.iter().map(of_origin).collect();
-                let bytes = joined(read.bytes);
+                let bytes = concat(read.bytes);
                 Message::Copy(Copy {
                     holder,
                     group,
@@ -276,11 +282,11 @@ impl Group {
                 })
             }
         };
-        self.send(cx, to, Class::Repair, copy, Ask::Fill { id });
+        self.send(cx, to, Class::Repair, copy, GroupQuery::Fill { id });
     }
 
     /// Records that a member has responded to a flattening step's list request, or has made its latest copy durable.
-    pub(super) fn flatten_answered(&mut self, cx: &mut Context, id: u64, slot: Slot) {
+    pub(super) fn handle_flatten_response(&mut self, cx: &mut Context, id: u64, slot: Slot) {
         if let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) {
             step.awaited.remove(slot);
             self.touch(cx);
@@ -305,17 +311,17 @@ pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRang
     BlockRange::new(range.chunk(), range.start(), count as u32)
 }
 
-/// Returns the prefix of the requested range `asked` that the origin's response covers.
-pub(super) fn covered(asked: BlockRange, blocks: &OriginBlocks) -> BlockRange {
+/// Returns the prefix of the requested range `requested` that the origin's response covers.
+pub(super) fn covered(requested: BlockRange, blocks: &OriginBlocks) -> BlockRange {
     let (count, most) = match blocks {
-        OriginBlocks::Zeroes(count) => (*count, asked.count()),
-        OriginBlocks::Read(read) => (read.blocks.len() as u32, asked.count().min(FRAME_BLOCKS_MAX)),
+        OriginBlocks::Zeroes(count) => (*count, requested.count()),
+        OriginBlocks::Read(read) => (read.blocks.len() as u32, requested.count().min(FRAME_BLOCKS_MAX)),
     };
     assert!(
         (1..=most).contains(&count),
-        "the origin answered {asked} with {count} blocks"
+        "the origin answered {requested} with {count} blocks"
     );
-    BlockRange::new(asked.chunk(), asked.start(), count).expect("a part of the range")
+    BlockRange::new(requested.chunk(), requested.start(), count).expect("a part of the range")
 }
 
 /// Converts the state of an origin block to the state stored in the clone. Holes become zero blocks, because an absent

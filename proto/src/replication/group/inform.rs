@@ -2,7 +2,7 @@
 //! informed members count towards quorums (rules 63 and 64). Also decides whether the attachment can continue under a
 //! configuration from a metadata recovery (rule 66).
 
-use super::{Group, Mask, Slot, Step};
+use super::{Group, Slot, SlotMask, Step};
 use crate::ids::Version;
 use crate::replication::api::Action;
 use crate::replication::attachment::context::Context;
@@ -18,14 +18,16 @@ impl Group {
     pub(crate) fn renew_proof(&mut self, cx: &mut Context, config: &GroupConfig) {
         if config.proof.is_some() && config.proof != self.config.proof && config.unsigned() == self.config.unsigned() {
             self.config = config.clone();
-            config.named().for_each(|device| self.place_device(cx, device, config));
+            config
+                .devices()
+                .for_each(|device| self.place_device(cx, device, config));
         }
     }
 
     /// Stops counting all members towards quorums until they rejoin, because the configuration or the descriptor has
     /// changed.
     pub(crate) fn forget_informed(&mut self) {
-        (self.informed, self.informing) = (Mask::NONE, Mask::NONE);
+        (self.informed, self.informing) = (SlotMask::NONE, SlotMask::NONE);
     }
 
     /// Returns true if enough members have the current descriptor that any seal quorum, `S(I)`, includes one of them.
@@ -40,10 +42,10 @@ impl Group {
 
     /// Handles a member's response to `Join`. Sends another `Join` if the configuration or descriptor has changed in
     /// the meantime.
-    pub(super) fn join_answered(&mut self, cx: &mut Context, slot: Slot) {
+    pub(super) fn handle_join_response(&mut self, cx: &mut Context, slot: Slot) {
         if self.informing.remove(slot) {
             self.informed.insert(slot);
-            cx.look_at_views_soon();
+            cx.schedule_view_check();
         } else {
             self.join(cx, slot);
         }
@@ -51,15 +53,15 @@ impl Group {
 
     /// Returns true if `config`, received from meta, is valid and newer than the committed configuration.
     pub(super) fn is_replaced_by(&self, config: &GroupConfig) -> bool {
-        config.age() > self.config.age() && config.problem().is_none()
+        config.order_key() > self.config.order_key() && config.validation_error().is_none()
     }
 
     /// Returns true if this attachment can continue under the newer `config`. It knows the content only of the current
     /// in-sync set and of one that it has proposed, whereas a metadata recovery may choose any other members.
     pub(super) fn can_adopt(&self, cx: &Context, config: &GroupConfig) -> bool {
         let in_sync = self.slots(|replica| config.in_sync.contains(&cx.members[replica.member].device));
-        let asked = self.change.filter(|change| change.step != Step::Wanted);
-        let is_own = in_sync == self.in_sync || asked.is_some_and(|change| change.in_sync == in_sync);
+        let proposed = self.change.filter(|change| change.step != Step::Planned);
+        let is_own = in_sync == self.in_sync || proposed.is_some_and(|change| change.in_sync == in_sync);
         let is_recovered = config.origin.incarnation != self.config.origin.incarnation;
         !self.awaits_renewal && (!is_recovered || (is_own && in_sync.len() == config.in_sync.len()))
     }

@@ -11,26 +11,26 @@ use crate::units::BlockRange;
 use crate::views::ViewTable;
 
 /// The paginated block list of one member.
-pub(super) struct Stream {
+pub(super) struct ListStream {
     runs: VecDeque<Run>,
     /// Start position of the next page; `None` after the last page.
     from: Option<Cursor>,
-    asked: bool,
+    requested: bool,
 }
 
-impl Stream {
-    pub(super) fn new() -> Stream {
-        Stream::from_chunk(ChunkIndex(0))
+impl ListStream {
+    pub(super) fn new() -> ListStream {
+        ListStream::from_chunk(ChunkIndex(0))
     }
 
-    pub(super) fn from_chunk(chunk: ChunkIndex) -> Stream {
-        Stream {
+    pub(super) fn from_chunk(chunk: ChunkIndex) -> ListStream {
+        ListStream {
             runs: VecDeque::new(),
             from: Some(Cursor {
                 chunk,
                 ..Cursor::default()
             }),
-            asked: false,
+            requested: false,
         }
     }
 
@@ -40,18 +40,18 @@ impl Stream {
 
     /// Returns the position from which to request the next page, if one is needed and not already requested. Marks it
     /// as requested.
-    pub(super) fn ask(&mut self) -> Option<Cursor> {
-        if !self.is_starved() || self.asked {
+    pub(super) fn next_request(&mut self) -> Option<Cursor> {
+        if !self.is_starved() || self.requested {
             return None;
         }
-        self.asked = true;
+        self.requested = true;
         self.from
     }
 
     /// Appends a received page. Returns false if its runs are out of order or its next-page cursor does not advance.
     pub(super) fn take(&mut self, page: Collected) -> bool {
         let Some(from) = self.from else { return false };
-        self.asked = false;
+        self.requested = false;
         let mut at = from;
         for run in &page.runs {
             let start = Cursor {
@@ -111,13 +111,13 @@ pub(super) struct Segment {
 }
 
 /// Merges the next segment from `streams`. `None` if a stream needs another page first, or all have ended.
-pub(super) fn next_segment(streams: &mut [Stream]) -> Option<Segment> {
-    if streams.iter().any(Stream::is_starved) {
+pub(super) fn next_segment(streams: &mut [ListStream]) -> Option<Segment> {
+    if streams.iter().any(ListStream::is_starved) {
         return None;
     }
     let (start, _) = streams
         .iter()
-        .filter_map(Stream::front)
+        .filter_map(ListStream::front)
         .min_by_key(|(cursor, _)| *cursor)?;
     let mut end = u32::MAX;
     let mut states = [BlockState::ABSENT; MEMBERS_MAX];
@@ -145,11 +145,11 @@ pub(super) fn next_segment(streams: &mut [Stream]) -> Option<Segment> {
 }
 
 /// Returns true if every run in `page` belongs to a view of `table`.
-pub(super) fn names_views(page: &Collected, table: &ViewTable) -> bool {
+pub(super) fn has_only_known_views(page: &Collected, table: &ViewTable) -> bool {
     page.runs.iter().all(|run| table.view(run.layer).is_some())
 }
 
-pub(super) fn is_ended(streams: &[Stream]) -> bool {
+pub(super) fn is_ended(streams: &[ListStream]) -> bool {
     streams
         .iter()
         .all(|stream| stream.runs.is_empty() && stream.from.is_none())
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn members_are_compared_in_segments_in_which_each_holds_one_state() {
-        let mut streams = [Stream::new(), Stream::new()];
+        let mut streams = [ListStream::new(), ListStream::new()];
         assert!(next_segment(&mut streams).is_none(), "pages are needed first");
         assert!(streams[0].take(page(vec![run(0, 0, 10, 1), run(2, 5, 1, 4)])));
         assert!(streams[1].take(page(vec![run(0, 4, 2, 2), run(1, 0, 1, 3)])));
@@ -203,12 +203,12 @@ mod tests {
 
     #[test]
     fn a_list_out_of_order_is_not_believed() {
-        assert!(!Stream::new().take(page(vec![run(1, 0, 2, 1), run(0, 0, 1, 1)])));
-        assert!(!Stream::new().take(page(vec![run(1, 0, 2, 1), run(1, 0, 1, 1)])));
+        assert!(!ListStream::new().take(page(vec![run(1, 0, 2, 1), run(0, 0, 1, 1)])));
+        assert!(!ListStream::new().take(page(vec![run(1, 0, 2, 1), run(1, 0, 1, 1)])));
         let endless = Collected {
             next: Some(Cursor::default()),
             ..Collected::default()
         };
-        assert!(!Stream::new().take(endless));
+        assert!(!ListStream::new().take(endless));
     }
 }

@@ -11,51 +11,53 @@ use crate::units::BlockRange;
 use crate::views::ViewTable;
 
 /// The lost blocks of a group, each recorded under the view in which it was written.
-pub(super) struct Lost {
-    sure: DirtyMap,
+pub(super) struct LostBlocks {
+    definite: DirtyMap,
     /// Blocks that are presumed lost, keyed by a cut. A version above the cut proves that a block was overwritten
     /// since.
-    buried: Vec<(Version, DirtyMap)>,
+    presumed: Vec<(Version, DirtyMap)>,
 }
 
-impl Lost {
-    pub(super) fn new() -> Lost {
-        Lost {
-            sure: DirtyMap::new(LOST_RUNS_MAX),
-            buried: Vec::new(),
+impl LostBlocks {
+    pub(super) fn new() -> LostBlocks {
+        LostBlocks {
+            definite: DirtyMap::new(LOST_RUNS_MAX),
+            presumed: Vec::new(),
         }
     }
 
     fn maps(&self) -> impl Iterator<Item = &DirtyMap> {
-        std::iter::once(&self.sure).chain(self.buried.iter().map(|(_, blocks)| blocks))
+        std::iter::once(&self.definite).chain(self.presumed.iter().map(|(_, blocks)| blocks))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.sure.is_empty() && self.buried.is_empty()
+        self.definite.is_empty() && self.presumed.is_empty()
     }
 
     pub(super) fn insert(&mut self, layer: Layer, range: BlockRange) {
-        self.sure.insert(layer, range);
+        self.definite.insert(layer, range);
     }
 
     /// Marks blocks as presumed lost, until a member reports a version of them above `cut`.
-    pub(super) fn bury(&mut self, cut: Version, layer: Layer, range: BlockRange) {
-        if self.buried.len() < BURIED_MAX && self.buried.iter().all(|(known, _)| *known != cut) {
-            self.buried.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
+    pub(super) fn presume_lost(&mut self, cut: Version, layer: Layer, range: BlockRange) {
+        if self.presumed.len() < BURIED_MAX && self.presumed.iter().all(|(known, _)| *known != cut) {
+            self.presumed.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
         }
-        let buried = self.buried.iter_mut().find(|(known, _)| *known == cut);
-        buried.map_or(&mut self.sure, |(_, blocks)| blocks).insert(layer, range);
+        let buried = self.presumed.iter_mut().find(|(known, _)| *known == cut);
+        buried
+            .map_or(&mut self.definite, |(_, blocks)| blocks)
+            .insert(layer, range);
     }
 
     pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {
-        self.sure.remove(layer, range);
-        self.saw(layer, range, Version::MAX);
+        self.definite.remove(layer, range);
+        self.observe_version(layer, range, Version::MAX);
     }
 
     /// Records that an in-sync member has `version` of these blocks, which clears those presumed lost below that
     /// version.
-    pub(super) fn saw(&mut self, layer: Layer, range: BlockRange, version: Version) {
-        self.buried.retain_mut(|(cut, blocks)| {
+    pub(super) fn observe_version(&mut self, layer: Layer, range: BlockRange, version: Version) {
+        self.presumed.retain_mut(|(cut, blocks)| {
             if version > *cut {
                 blocks.remove(layer, range);
             }
@@ -74,8 +76,8 @@ impl Lost {
     }
 
     /// Returns true if a block of `range` is definitely lost in the view `layer`, not just presumed lost.
-    pub(super) fn is_sure(&self, layer: Layer, range: BlockRange) -> bool {
-        self.sure.intersects(layer, range)
+    pub(super) fn is_definite(&self, layer: Layer, range: BlockRange) -> bool {
+        self.definite.intersects(layer, range)
     }
 
     /// Moves the lost blocks of views that were deleted between `old` and `new` to the views that inherit their blocks.
@@ -84,15 +86,19 @@ impl Lost {
         for view in old.views() {
             let meets_later = || old.children(view.layer).any(|child| heir(child) == heir(view.layer));
             // Beyond `BURIED_MAX`, blocks stay marked as definitely lost. The next comparison corrects that.
-            if self.sure.layers().any(|layer| layer == view.layer) && meets_later() && self.buried.len() < BURIED_MAX {
-                let mut blocks = self.sure.clone();
+            if self.definite.layers().any(|layer| layer == view.layer)
+                && meets_later()
+                && self.presumed.len() < BURIED_MAX
+            {
+                let mut blocks = self.definite.clone();
                 blocks.move_layers(|layer| (layer == view.layer).then_some(layer));
-                self.sure.move_layers(|layer| (layer != view.layer).then_some(layer));
-                self.buried.push((view.cut, blocks));
+                self.definite
+                    .move_layers(|layer| (layer != view.layer).then_some(layer));
+                self.presumed.push((view.cut, blocks));
             }
         }
-        self.sure.move_layers(heir);
-        self.buried.retain_mut(|(_, blocks)| {
+        self.definite.move_layers(heir);
+        self.presumed.retain_mut(|(_, blocks)| {
             blocks.move_layers(heir);
             !blocks.is_empty()
         });

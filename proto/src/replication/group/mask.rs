@@ -8,12 +8,12 @@ use crate::table::Key;
 pub(crate) struct Slot(u8);
 
 impl Key for Slot {
-    fn at(place: usize) -> Slot {
+    fn from_index(place: usize) -> Slot {
         assert!(place < SLOTS_MAX, "a group knows no more than {SLOTS_MAX} devices");
         Slot(place as u8)
     }
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         self.0.into()
     }
 }
@@ -26,15 +26,15 @@ impl std::fmt::Debug for Slot {
 
 /// A set of a group's members, as a bit mask of their slots.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Mask(u32);
+pub(crate) struct SlotMask(u32);
 
 const _: () = assert!(SLOTS_MAX <= 32);
 
-impl Mask {
-    pub(crate) const NONE: Mask = Mask(0);
+impl SlotMask {
+    pub(crate) const NONE: SlotMask = SlotMask(0);
 
-    pub(crate) fn one(slot: Slot) -> Mask {
-        Mask(1 << slot.0)
+    pub(crate) fn one(slot: Slot) -> SlotMask {
+        SlotMask(1 << slot.0)
     }
 
     pub(crate) fn contains(self, slot: Slot) -> bool {
@@ -42,13 +42,13 @@ impl Mask {
     }
 
     pub(crate) fn insert(&mut self, slot: Slot) {
-        self.0 |= Mask::one(slot).0;
+        self.0 |= SlotMask::one(slot).0;
     }
 
     /// Removes `slot`, and returns true if it was in the set.
     pub(crate) fn remove(&mut self, slot: Slot) -> bool {
         let was = self.contains(slot);
-        self.0 &= !Mask::one(slot).0;
+        self.0 &= !SlotMask::one(slot).0;
         was
     }
 
@@ -60,16 +60,16 @@ impl Mask {
         self.0 == 0
     }
 
-    pub(crate) fn and(self, other: Mask) -> Mask {
-        Mask(self.0 & other.0)
+    pub(crate) fn and(self, other: SlotMask) -> SlotMask {
+        SlotMask(self.0 & other.0)
     }
 
-    pub(crate) fn or(self, other: Mask) -> Mask {
-        Mask(self.0 | other.0)
+    pub(crate) fn or(self, other: SlotMask) -> SlotMask {
+        SlotMask(self.0 | other.0)
     }
 
-    pub(crate) fn minus(self, other: Mask) -> Mask {
-        Mask(self.0 & !other.0)
+    pub(crate) fn minus(self, other: SlotMask) -> SlotMask {
+        SlotMask(self.0 & !other.0)
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = Slot> {
@@ -82,15 +82,15 @@ impl Mask {
     }
 }
 
-impl std::fmt::Debug for Mask {
+impl std::fmt::Debug for SlotMask {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_set().entries(self.iter()).finish()
     }
 }
 
-impl FromIterator<Slot> for Mask {
-    fn from_iter<I: IntoIterator<Item = Slot>>(slots: I) -> Mask {
-        let mut mask = Mask::NONE;
+impl FromIterator<Slot> for SlotMask {
+    fn from_iter<I: IntoIterator<Item = Slot>>(slots: I) -> SlotMask {
+        let mut mask = SlotMask::NONE;
         slots.into_iter().for_each(|slot| mask.insert(slot));
         mask
     }

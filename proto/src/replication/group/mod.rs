@@ -4,34 +4,21 @@
 //! The attachment calls the `pub(crate)` methods of [`Group`]. `requests` routes each response to the submodule that
 //! sent the request. After each event, `catch_up` in `copy` continues comparisons and copies.
 //!
-//! `Group` owns the committed configuration and any pending change, one `Replica` per device (with the dirty map of
-//! blocks it lacks), the in-flight reads and writes, the write number counter, and the stable watermark. Its inputs are
-//! operations (`submit`), member events (`member_sealed`, `member_left`), responses (`answered`), timers and meta's
-//! decisions. It emits messages, completions and notices through the `Context`.
-//!
-//! Life cycle: the group waits until enough members are sealed and joined, compares their block versions, copies the
-//! newest version to those that lack it, and is then *served*. If the comparison takes long, guest I/O is served
-//! *early*, with reads sent to all in-sync members. A newer generation ends the group permanently.
-//!
-//! A write gets the next version and is sent to all in-sync and joining members. It is acknowledged once it is durable
-//! on a write quorum of the in-sync set. Blocks that a member missed go into its dirty map, and are copied in the
-//! background. A read goes to one member known to have the newest version, and is returned once enough members confirm
-//! that this holder is still current.
-//!
 //! Responsibilities of the submodules:
 //! - `seal`: when members are compared, and when the group is served; `compare`: which copies make them equal
 //! - `early`: guest I/O during the comparison
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
-//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `vouch`: whether the result
+//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `confirm`: whether the result
 //!   may be returned; `blank`: whether zeroes must be written
 //! - `inform`: which members count towards quorums
 //! - `copy`: which blocks are copied to a member, and from which source
 //! - `views`: the effects of snapshots; `flatten`: copying a clone's origin
-//! - `health`, `stand_in`: which membership changes are needed; `change`: when they are proposed to meta
+//! - `health`, `substitute`: which membership changes are needed; `change`: when they are proposed to meta
 
 mod blank;
 mod change;
 mod compare;
+mod confirm;
 mod content;
 mod copy;
 mod dirty;
@@ -48,11 +35,10 @@ mod repairs;
 mod replica;
 mod requests;
 mod seal;
-mod stand_in;
 mod status;
+mod substitute;
 mod undo;
 mod views;
-mod vouch;
 mod write;
 
 use std::ops::Range;
@@ -61,12 +47,12 @@ use self::change::Change;
 pub(crate) use self::change::Step;
 use self::dirty::DirtyMap;
 use self::flatten::Flatten;
-use self::lost::Lost;
-pub(crate) use self::mask::{Mask, Slot};
-use self::phase::{Io, Opening, Phase};
+use self::lost::LostBlocks;
+pub(crate) use self::mask::{Slot, SlotMask};
+use self::phase::{Io, Phase, StartupState};
 pub(crate) use self::read::ReadFailure;
 use self::replica::{Replica, Role};
-pub(crate) use self::requests::Ask;
+pub(crate) use self::requests::GroupQuery;
 use self::write::{Waiter, WriteState};
 use super::api::{GroupPhase, OpError, OpToken, Operation, Outcome, Renewal};
 use super::attachment::context::Context;
@@ -76,26 +62,41 @@ use crate::table::{Key, Table};
 use crate::time::Time;
 use crate::units::BlockRange;
 
+/// The state machine of one replication group.
+///
+/// `Group` owns the committed configuration and any pending change, one `Replica` per device (with the dirty map of
+/// blocks it lacks), the in-flight reads and writes, the write number counter, and the stable watermark. Its inputs are
+/// operations (`submit`), member events (`member_sealed`, `member_left`), responses (`handle_response`), timers and meta's
+/// decisions. It emits messages, completions and notices through the `Context`.
+///
+/// Life cycle: the group waits until enough members are sealed and joined, compares their block versions, copies the
+/// newest version to those that lack it, and is then *served*. If the comparison takes long, guest I/O is served
+/// *early*, with reads sent to all in-sync members. A newer generation ends the group permanently.
+///
+/// A write gets the next version and is sent to all in-sync and joining members. It is acknowledged once it is durable
+/// on a write quorum of the in-sync set. Blocks that a member missed go into its dirty map, and are copied in the
+/// background. A read goes to one member known to have the newest version, and is returned once enough members confirm
+/// that this holder is still current.
 pub(crate) struct Group {
     index: GroupIndex,
     config: GroupConfig,
     phase: Phase,
-    opening: Opening,
+    startup: StartupState,
     io: Io,
     /// State of each current, former or prospective member, by slot. A slot is reused only when no free one is left,
     /// and only if its device is not a member and is not listed in the configuration.
     replicas: Table<Slot, Replica>,
     /// The in-sync set `I`.
-    in_sync: Mask,
+    in_sync: SlotMask,
     /// The joining set `J`.
-    joining: Mask,
+    joining: SlotMask,
     /// In-sync members whose responses are ignored until they are ejected. A joining member was resynced without them,
     /// so their newer blocks could be overwritten (rule 34).
-    ignored: Mask,
+    ignored: SlotMask,
     /// Members that have durably stored `config` and the current descriptor (rules 63 and 64).
-    informed: Mask,
+    informed: SlotMask,
     /// Members that will be added to `informed` when their in-flight `Join` succeeds.
-    informing: Mask,
+    informing: SlotMask,
     /// True if a metadata recovery produced a configuration that only a new attachment can serve (rule 66).
     awaits_renewal: bool,
     change: Option<Change>,
@@ -108,7 +109,7 @@ pub(crate) struct Group {
     below_cut: Range<u64>,
     flatten: Flatten,
     /// Blocks whose newest version is damaged on every member that has it (rule 37).
-    lost: Lost,
+    lost: LostBlocks,
     /// Number of blocks found damaged on a member.
     damage_found: u64,
     /// Number of damaged blocks that were repaired.
@@ -121,7 +122,7 @@ pub(crate) struct Group {
     compared_above: Version,
     next_job: u64,
     /// The phase and the missing members that were last logged.
-    told: Option<(GroupPhase, Mask)>,
+    last_logged: Option<(GroupPhase, SlotMask)>,
 }
 
 impl Group {
@@ -136,28 +137,28 @@ impl Group {
             index,
             replicas: Table::default(),
             config: config.clone(),
-            in_sync: Mask::NONE,
-            joining: Mask::NONE,
-            ignored: Mask::NONE,
-            informed: Mask::NONE,
-            informing: Mask::NONE,
+            in_sync: SlotMask::NONE,
+            joining: SlotMask::NONE,
+            ignored: SlotMask::NONE,
+            informed: SlotMask::NONE,
+            informing: SlotMask::NONE,
             awaits_renewal: false,
             change: None,
             change_paused: Time::ZERO,
             phase: Phase::Sealing,
-            opening: Opening::default(),
+            startup: StartupState::default(),
             io: Io::default(),
             next_seq: 1,
             below_cut: 0..0,
             flatten: Flatten::default(),
-            lost: Lost::new(),
+            lost: LostBlocks::new(),
             damage_found: 0,
             damage_repaired: 0,
             written_back: 0,
             stable: Version::ZERO,
             compared_above: Version::ZERO,
             next_job: 0,
-            told: None,
+            last_logged: None,
         };
         for (devices, role) in sets {
             for device in devices {
@@ -166,11 +167,11 @@ impl Group {
                 if group.replicas.len() == known {
                     continue;
                 }
-                let slot = Slot::at(known);
+                let slot = Slot::from_index(known);
                 group.replicas[slot].reset(role, &cx.limits);
                 match role {
                     Role::InSync => group.in_sync.insert(slot),
-                    Role::Joining => group.set_members(cx, group.in_sync, group.joining.or(Mask::one(slot))),
+                    Role::Joining => group.set_members(cx, group.in_sync, group.joining.or(SlotMask::one(slot))),
                     Role::Out => {}
                 }
             }
@@ -179,8 +180,8 @@ impl Group {
     }
 
     /// Returns true if the group's configuration lists `device` as in-sync, joining or stale.
-    pub(crate) fn names(&self, device: DeviceId) -> bool {
-        self.config.names(device)
+    pub(crate) fn has_device(&self, device: DeviceId) -> bool {
+        self.config.has_device(device)
     }
 
     /// Returns the reason, if any, why this group needs the attachment to be replaced by one with a new generation.
@@ -191,7 +192,7 @@ impl Group {
         if !self.returned(cx).is_empty() {
             return Some(Renewal::MembersReturned);
         }
-        (self.next_seq > cx.limits.renew_after).then_some(Renewal::NumbersEnd)
+        (self.next_seq > cx.limits.renew_after).then_some(Renewal::SeqRunningOut)
     }
 
     /// Returns true if any operation is queued or in flight.
@@ -244,7 +245,7 @@ impl Group {
         for replica in self.replicas.values_mut() {
             replica.jobs.clear();
             replica.compare = None;
-            (replica.lag_ops, replica.lag_bytes, replica.unanswered) = (0, 0, 0);
+            (replica.lag_ops, replica.lag_bytes, replica.outstanding) = (0, 0, 0);
             replica.behind = false;
         }
         let io = std::mem::take(&mut self.io);
@@ -261,12 +262,12 @@ impl Group {
     }
 
     /// Returns the members that have acknowledged our `Join` on the current connection.
-    fn joined(&self) -> Mask {
+    fn joined(&self) -> SlotMask {
         self.slots(|replica| replica.joined)
     }
 
     /// Returns the in-sync members to compare at attach: those that have joined and are neither skipped nor ignored.
-    fn present(&self) -> Mask {
+    fn present(&self) -> SlotMask {
         self.in_sync
             .minus(self.ignored)
             .and(self.slots(|replica| replica.joined && replica.skipped.is_none()))
@@ -279,43 +280,43 @@ impl Group {
     }
 
     /// Returns the members that receive every write: the in-sync and joining sets, `I ∪ J`.
-    fn writers(&self) -> Mask {
+    fn writers(&self) -> SlotMask {
         self.in_sync.or(self.joining)
     }
 
     /// Returns the members that may be read: the in-sync set `I`, intersected with the proposed set `I′` during a
     /// configuration change (rule 16).
-    fn readable(&self) -> Mask {
+    fn readable(&self) -> SlotMask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.and(change.in_sync))
     }
 
     /// Returns the members that can confirm reads: the in-sync set `I`, plus the proposed set `I′` during a
     /// configuration change (rule 17).
-    fn vouchers(&self) -> Mask {
+    fn confirmers(&self) -> SlotMask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.or(change.in_sync))
     }
 
     /// Returns true if `mask` is a quorum of the in-sync set, and also of the proposed in-sync set during a
     /// configuration change. `quorum` maps a set's size to its quorum size.
-    fn is_quorum(&self, mask: Mask, quorum: impl Fn(usize) -> usize) -> bool {
-        let of = |set: Mask| mask.and(set).len() >= quorum(set.len());
+    fn is_quorum(&self, mask: SlotMask, quorum: impl Fn(usize) -> usize) -> bool {
+        let of = |set: SlotMask| mask.and(set).len() >= quorum(set.len());
         of(self.in_sync) && self.change.is_none_or(|change| of(change.in_sync))
     }
 
     /// Returns true if a write that is durable on the members in `mask` may be acknowledged (rule 12).
-    fn is_write_quorum(&self, settings: &VolumeSettings, mask: Mask) -> bool {
+    fn is_write_quorum(&self, settings: &VolumeSettings, mask: SlotMask) -> bool {
         self.is_quorum(mask, |members| settings.quorums.write(members))
     }
 
     /// Returns true if a read may be returned once the members in `mask` have confirmed our generation (rules 17 and
     /// 64).
-    fn is_confirm_quorum(&self, settings: &VolumeSettings, mask: Mask) -> bool {
+    fn is_confirm_quorum(&self, settings: &VolumeSettings, mask: SlotMask) -> bool {
         self.is_quorum(mask.and(self.informed), |members| settings.quorums.confirm(members))
     }
 
-    fn slots(&self, mut pick: impl FnMut(&Replica) -> bool) -> Mask {
+    fn slots(&self, mut pick: impl FnMut(&Replica) -> bool) -> SlotMask {
         let picked = self.replicas.iter().filter(|(_, replica)| pick(replica));
         picked.map(|(slot, _)| slot).collect()
     }
@@ -344,15 +345,15 @@ impl Group {
     }
 
     /// Returns the members that may still lack a write that overlaps `range`.
-    fn awaited(&self, range: BlockRange) -> Mask {
+    fn awaited(&self, range: BlockRange) -> SlotMask {
         let writes = self.io.writes.values().filter(|write| write.range.overlaps(&range));
-        writes.fold(Mask::NONE, |mask, write| mask.or(write.awaited()))
+        writes.fold(SlotMask::NONE, |mask, write| mask.or(write.awaited()))
     }
 
     /// Returns the joined members that are known to hold the newest acknowledged version of every block of `range` in
     /// `layer` (rule 16).
-    fn holders(&self, layer: Layer, range: BlockRange) -> Mask {
-        let hold = self.keepers(layer, range);
+    fn holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
+        let hold = self.eventual_holders(layer, range);
         if self.io.writes.is_empty() {
             hold
         } else {
@@ -362,7 +363,7 @@ impl Group {
 
     /// Returns the joined members known to hold the newest acknowledged version of every block of `range` in the head,
     /// including blocks inherited from snapshots (rule V12).
-    fn head_holders(&self, cx: &Context, range: BlockRange) -> Mask {
+    fn head_holders(&self, cx: &Context, range: BlockRange) -> SlotMask {
         let hold =
             self.slots(|replica| replica.joined && replica.holds_all(range, |layer| cx.inherits(cx.head(), layer)));
         hold.and(self.sources()).minus(self.awaited(range))
@@ -376,7 +377,7 @@ impl Group {
         let mut held = vec![is_able; range.count() as usize];
         let is_shown = |layer: &Layer| cx.inherits(cx.head(), *layer);
         for layer in replica.dirty.layers_of(range.chunk()).filter(is_shown) {
-            replica.dirty.take_out(layer, range, &mut held);
+            replica.dirty.clear_dirty_flags(layer, range, &mut held);
         }
         let jobs = replica.jobs.values().filter(|job| is_shown(&job.layer));
         let writes = self.io.writes.values().filter(|write| write.awaited().contains(slot));
@@ -391,18 +392,18 @@ impl Group {
     /// Returns true if no member lacks any block, and none is still logged as behind.
     fn is_caught_up(&self) -> bool {
         let mut writers = self.writers().iter().map(|slot| &self.replicas[slot]);
-        writers.all(|replica| replica.is_complete() && !replica.told_behind)
+        writers.all(|replica| replica.is_complete() && !replica.behind_logged)
     }
 
     /// Returns the joined members that will hold these blocks once in-flight writes have finished.
-    fn keepers(&self, layer: Layer, range: BlockRange) -> Mask {
+    fn eventual_holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
         let hold = self.slots(|replica| replica.joined && replica.holds(layer, range));
         hold.and(self.sources())
     }
 
     /// Returns the members whose content may be used. During a replica comparison these are only its participants (rule
     /// 10).
-    fn sources(&self) -> Mask {
+    fn sources(&self) -> SlotMask {
         match self.phase.comparison() {
             Some(reconcile) => reconcile.participants(),
             None => self.readable(),
@@ -411,7 +412,7 @@ impl Group {
 
     /// Marks blocks as dirty on a member, because it may have an old version of them. Also stops waiting for its
     /// responses to acknowledged writes of these blocks, since a late response would say nothing about the newer write.
-    fn miss(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
+    fn mark_dirty(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
         let replica = &mut self.replicas[slot];
         replica.dirty.insert(layer, range);
         if replica.lag_ops == 0 {
@@ -433,7 +434,7 @@ impl Group {
     }
 
     /// Clears blocks from a member's dirty and damaged sets, because a write of them is now durable there.
-    fn has_now(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
+    fn mark_clean(&mut self, slot: Slot, layer: Layer, range: BlockRange) {
         let replica = &mut self.replicas[slot];
         if !replica.dirty.is_empty() {
             replica.dirty.remove(layer, range);
@@ -446,12 +447,12 @@ impl Group {
 
     /// Returns the members to which the stable watermark may be sent (rule 30). A recipient must permanently hold
     /// everything up to it, which excludes members that are joining or have lost writes.
-    fn stable_members(&self) -> Mask {
+    fn stable_members(&self) -> SlotMask {
         // An in-flight `Join` may recreate the replica as an empty one.
         let known = self.in_sync.and(self.informed);
         match self.phase.is_serving() {
             true => self.slots(|replica| replica.joined && replica.is_complete()).and(known),
-            false => Mask::NONE,
+            false => SlotMask::NONE,
         }
     }
 

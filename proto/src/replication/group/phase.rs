@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::blank::Finding;
+use super::blank::BlankCache;
 use super::compare::Comparison;
-use super::early::Early;
+use super::early::EarlyIo;
 use super::read::ReadState;
 use super::repairs::Repairs;
 use super::write::WriteState;
-use crate::collections::Numbered;
+use crate::collections::SeqMap;
 use crate::replication::api::{GroupPhase, OpToken, Operation};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -70,7 +70,7 @@ impl Phase {
 
 /// State that a group needs only until it is served.
 #[derive(Default)]
-pub(super) struct Opening {
+pub(super) struct StartupState {
     /// Time since which enough in-sync members have been available to continue without the others.
     pub(super) enough_since: Option<Time>,
     /// Number of times the comparison restarted because a member arrived late.
@@ -88,18 +88,18 @@ pub(super) struct Io {
     /// Operations waiting for the group to be served or to start early I/O, or for an early read of their blocks to
     /// finish.
     pub(super) queued: VecDeque<(OpToken, Operation)>,
-    pub(super) early: Early,
+    pub(super) early: EarlyIo,
     /// Writes by write number, kept until they are acknowledged and every recipient has responded.
-    pub(super) writes: Numbered<WriteState>,
+    pub(super) writes: SeqMap<WriteState>,
     /// The ranges of all unacknowledged writes.
     pub(super) open_writes: Vec<BlockRange>,
     /// Id to assign to the next read.
     pub(super) next_read: u64,
-    pub(super) reads: Numbered<ReadState>,
+    pub(super) reads: SeqMap<ReadState>,
     /// Reads that have their result and are waiting for enough members to confirm our generation.
     pub(super) held_reads: BTreeSet<u64>,
     /// The range most recently found to be blank (absent or zero), cached for later checks (rule 54).
-    pub(super) blank: Option<Finding>,
+    pub(super) blank: Option<BlankCache>,
     /// True if some read has no member that it can be sent to.
     pub(super) reads_wait: bool,
     /// True while the group is draining its in-flight writes in order to compare its members again.

@@ -1,5 +1,5 @@
 //! Reads in a served group (rules 16 and 17). A read goes to the fastest member that holds the newest acknowledged
-//! version of every block, and is hedged to another member if the response is late. Checksums are verified. `vouch`
+//! version of every block, and is hedged to another member if the response is late. Checksums are verified. `confirm`
 //! decides whether the result may be returned.
 
 use std::collections::BTreeMap;
@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::blank::Check;
+use super::blank::BlankCheck;
 use super::copy::damage::{birth_view, blocks_of};
 use super::write::block_of;
-use super::{Ask, Group, Lost, Mask, Slot};
+use super::{Group, GroupQuery, LostBlocks, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
 use crate::checksum::block_checksum;
 use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
-use crate::message::{Blocks, Collect, Collected, Message, Read, ReadAnswer};
-use crate::replication::api::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
+use crate::message::{Blocks, Collect, Collected, Message, Read, ReadResponse};
+use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
 use crate::table::Key;
@@ -31,16 +31,16 @@ pub(super) struct ReadState {
     /// Id of the first request sent after this read started.
     pub(super) began: RequestId,
     /// Members whose response to this read is outstanding.
-    pub(super) asked: Mask,
+    pub(super) queried: SlotMask,
     /// Members that were tried and did not return good data for the entire range.
-    pub(super) tried: Mask,
+    pub(super) tried: SlotMask,
     /// Members that have a damaged block in the range. Unlike other tried members, they are not retried later.
-    pub(super) damaged: Mask,
+    pub(super) damaged: SlotMask,
     /// Time at which the read was started in a served group.
     pub(super) submitted_at: Time,
     /// Number of responses with a wrong checksum on blocks that the member reported as good (rule 39).
-    doubts: u8,
-    pub(super) asked_at: Time,
+    checksum_errors: u8,
+    pub(super) sent_at: Time,
     pub(super) hedge_at: Option<Time>,
     /// The good blocks collected so far, once a response has provided only some of them.
     good: Option<Vec<Option<(BlockState, Bytes)>>>,
@@ -48,7 +48,7 @@ pub(super) struct ReadState {
     parts: BTreeMap<Slot, Vec<bool>>,
     /// For a block status query: the list received so far from each queried member. The first complete list is the
     /// result.
-    status: Option<BTreeMap<Slot, StatusSoFar>>,
+    status: Option<BTreeMap<Slot, PartialStatus>>,
     /// For an [`Operation::List`]: its exclusive lower version bound.
     above: Option<Version>,
     /// Lost blocks that responses have shown to be visible in the head, each with the view in which it was written.
@@ -56,7 +56,7 @@ pub(super) struct ReadState {
     /// True for an [`Operation::ReadAhead`].
     is_ahead: bool,
     /// Set if this read checks whether the blocks are blank (absent or zero).
-    pub(super) blank: Option<Check>,
+    pub(super) blank: Option<BlankCheck>,
     pub(super) result: Option<Result<Outcome, OpError>>,
 }
 
@@ -66,12 +66,12 @@ impl ReadState {
             op,
             range,
             began,
-            asked: Mask::NONE,
-            tried: Mask::NONE,
-            damaged: Mask::NONE,
-            doubts: 0,
+            queried: SlotMask::NONE,
+            tried: SlotMask::NONE,
+            damaged: SlotMask::NONE,
+            checksum_errors: 0,
             submitted_at: now,
-            asked_at: now,
+            sent_at: now,
             hedge_at: None,
             good: None,
             lost: Vec::new(),
@@ -86,23 +86,23 @@ impl ReadState {
 
     /// Returns true if the read is known to need a lost block. Whether the head inherits a snapshot's lost block is
     /// known only from a response.
-    fn is_lost(&self, cx: &Context, lost: &Lost) -> bool {
+    fn is_lost(&self, cx: &Context, lost: &LostBlocks) -> bool {
         let is_still_lost = |(layer, block): &(Layer, BlockRange)| {
             cx.views
                 .table
                 .view_of_layer(*layer)
                 .is_some_and(|view| lost.intersects(view, *block))
         };
-        self.status.is_none() && (lost.is_sure(cx.head(), self.range) || self.lost.iter().any(is_still_lost))
+        self.status.is_none() && (lost.is_definite(cx.head(), self.range) || self.lost.iter().any(is_still_lost))
     }
 
     /// Records which blocks of a read response are lost. `part` flags the blocks that the member holds; `None` means
     /// all.
-    fn note_lost(&mut self, cx: &Context, lost: &mut Lost, answer: &ReadAnswer, part: Option<&[bool]>) {
-        let blocks = blocks_of(self.range).zip(&answer.blocks).enumerate();
+    fn note_lost(&mut self, cx: &Context, lost: &mut LostBlocks, response: &ReadResponse, part: Option<&[bool]>) {
+        let blocks = blocks_of(self.range).zip(&response.blocks).enumerate();
         for (_, (block, state)) in blocks.filter(|(i, _)| part.is_none_or(|part| part[*i])) {
             let layer = birth_view(cx, state);
-            lost.saw(layer, block, state.version);
+            lost.observe_version(layer, block, state.version);
             if lost.intersects(layer, block) && !self.lost.contains(&(layer, block)) {
                 self.lost.push((layer, block));
             }
@@ -124,21 +124,21 @@ pub(crate) enum ReadFailure {
     /// The connection to the member has closed.
     Lost,
     /// The member can't serve the request now; retry later.
-    Later,
+    RetryLater,
     /// The member's disk can't read the blocks.
     Unreadable,
 }
 
-struct StatusSoFar {
+struct PartialStatus {
     from: Cursor,
-    runs: Vec<(u32, Listed)>,
+    runs: Vec<(u32, BlockChange)>,
     /// Offset of the first block not yet covered by `runs`.
     next: u32,
 }
 
-impl StatusSoFar {
-    fn new(range: BlockRange, layer: Layer) -> StatusSoFar {
-        StatusSoFar {
+impl PartialStatus {
+    fn new(range: BlockRange, layer: Layer) -> PartialStatus {
+        PartialStatus {
             from: Cursor {
                 chunk: range.chunk(),
                 layer,
@@ -151,12 +151,12 @@ impl StatusSoFar {
 
     /// Returns the start of the next page to request. Updates its layer, because the head's number may have changed
     /// since the last page.
-    fn ask(&mut self, head: Layer) -> Cursor {
+    fn next_request(&mut self, head: Layer) -> Cursor {
         self.from.layer = head;
         self.from
     }
 
-    fn push(&mut self, until: u32, listed: Listed) {
+    fn push(&mut self, until: u32, listed: BlockChange) {
         let count = until.saturating_sub(self.next);
         if count == 0 {
             return;
@@ -190,7 +190,7 @@ impl Group {
             status: matches!(operation, Operation::Status { .. } | Operation::List { .. }).then(BTreeMap::new),
             above,
             is_ahead: matches!(operation, Operation::ReadAhead { .. }),
-            blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
+            blank: matches!(operation, Operation::Blank { .. }).then(|| BlankCheck::new(self.next_seq)),
             result: matches!(operation, Operation::Confirm { .. }).then_some(Ok(Outcome::Confirmed)),
             ..ReadState::new(op, range, cx.requests.next(), cx.now)
         };
@@ -199,7 +199,7 @@ impl Group {
         if is_known {
             return self.finish_read(cx, read);
         }
-        self.ask_read(cx, read);
+        self.send_read(cx, read);
     }
 
     /// Completes an early read with `found`, once enough members have confirmed our generation for a read that started
@@ -223,13 +223,13 @@ impl Group {
     }
 
     /// Sends the read to the best eligible member that has not been tried yet.
-    pub(super) fn ask_read(&mut self, cx: &mut Context, read: u64) {
+    pub(super) fn send_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get(&read) else { return };
         if state.result.is_some() {
             return;
         }
         if state.blank.is_some() {
-            return self.ask_blank(cx, read);
+            return self.query_blank(cx, read);
         }
         let is_lost = state.is_lost(cx, &self.lost);
         if is_lost && (!self.may_find_lost() || cx.limits.lost_too_early()) {
@@ -240,22 +240,26 @@ impl Group {
             let lagging = self.joined().and(self.in_sync).minus(holders);
             holders = if lagging.is_empty() { holders } else { lagging };
         }
-        let candidates = holders.minus(state.tried).minus(state.asked);
+        let candidates = holders.minus(state.tried).minus(state.queried);
         let Some(slot) = self.best_reader(cx, candidates, state.range) else {
-            return self.ask_for_parts(cx, read);
+            return self.send_split_read(cx, read);
         };
-        if state.asked.is_empty() && state.tried.is_empty() {
+        if state.queried.is_empty() && state.tried.is_empty() {
             let began = state.began;
-            self.prepare_to_vouch(cx, began, slot);
+            self.request_confirms_early(cx, began, slot);
         }
-        self.ask_reader(cx, read, slot);
+        self.send_read_to(cx, read, slot);
     }
 
     /// Splits a read over several members when no remaining member holds the entire range. Uses the fastest first, and
     /// no more than needed. A block status query goes only to the member that holds the most; the rest counts as data.
-    fn ask_for_parts(&mut self, cx: &mut Context, read: u64) {
+    fn send_split_read(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.reads[&read];
-        let others = self.joined().and(self.sources()).minus(state.tried).minus(state.asked);
+        let others = self
+            .joined()
+            .and(self.sources())
+            .minus(state.tried)
+            .minus(state.queried);
         let with_part = |slot| (slot, self.held(cx, slot, state.range));
         let mut parts: Vec<(Slot, Vec<bool>)> = others.iter().map(with_part).collect();
         let is_enough = if state.status.is_some() {
@@ -275,16 +279,16 @@ impl Group {
             return self.read_out_of_members(cx, read);
         }
         let began = state.began;
-        self.prepare_to_vouch(cx, began, parts[0].0);
+        self.request_confirms_early(cx, began, parts[0].0);
         for (slot, held) in parts {
             let state = self.io.reads.get_mut(&read).expect("it was there");
             state.parts.insert(slot, held);
-            self.ask_reader(cx, read, slot);
+            self.send_read_to(cx, read, slot);
         }
     }
 
     /// Sends the read to the member in `slot`. For a block status query, requests the next page of its list.
-    fn ask_reader(&mut self, cx: &mut Context, read: u64, slot: Slot) {
+    fn send_read_to(&mut self, cx: &mut Context, read: u64, slot: Slot) {
         let layer = cx.head();
         let holder = cx.holder;
         let index = self.index;
@@ -296,29 +300,35 @@ impl Group {
                 group: index,
                 layer,
                 range,
-                blocks: Blocks::Shown,
+                blocks: Blocks::Visible,
             }),
             Some(lists) => Message::Collect(Collect {
                 holder,
                 group: index,
                 from: lists
                     .entry(slot)
-                    .or_insert_with(|| StatusSoFar::new(range, layer))
-                    .ask(layer),
-                to: Cursor::behind(layer, &range),
+                    .or_insert_with(|| PartialStatus::new(range, layer))
+                    .next_request(layer),
+                to: Cursor::after(layer, &range),
                 above: state.above.unwrap_or_default(),
-                blocks: Blocks::Shown,
+                blocks: Blocks::Visible,
             }),
         };
-        self.send(cx, Mask::one(slot), Class::Guest, message, Ask::Read { read });
+        self.send(
+            cx,
+            SlotMask::one(slot),
+            Class::Guest,
+            message,
+            GroupQuery::Read { read },
+        );
         let hedge_after = {
             let member = &cx.members[self.replicas[slot].member];
             member.latency.hedge_after(&cx.limits)
         };
         let is_lost = self.lost.touches(range);
         let state = self.io.reads.get_mut(&read).expect("it was there");
-        state.asked.insert(slot);
-        state.asked_at = cx.now;
+        state.queried.insert(slot);
+        state.sent_at = cx.now;
         // Use the longest hedge delay for lists and previously unreadable blocks: both may take longer than the reads
         // on which the latency estimate is based.
         let takes_long = state.status.is_some() || is_lost;
@@ -330,7 +340,7 @@ impl Group {
     /// Chooses the member to read from: normally the fastest. Large reads of one stripe always go to the same member,
     /// unless it is much slower. Sequential reads thus use all devices, and each device serves the data that it has
     /// compacted for them.
-    pub(super) fn best_reader(&self, cx: &Context, candidates: Mask, range: BlockRange) -> Option<Slot> {
+    pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let expected_ns = |slot: Slot| {
             let member = &cx.members[self.replicas[slot].member];
             member.latency.expected_ns()
@@ -341,7 +351,7 @@ impl Group {
         }
         let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
         let slots = self.replicas.len();
-        let usual = candidates.iter().min_by_key(|slot| (slot.place() + stripe) % slots)?;
+        let usual = candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)?;
         // Zero means that no latency has been measured yet.
         let least = expected_ns(fastest);
         let is_slow = least > 0 && expected_ns(usual) > least.saturating_mul(2);
@@ -372,32 +382,32 @@ impl Group {
         let all = self.in_sync;
         // An unreachable member may be able to read a lost block by now, because read errors can be transient.
         let away = match self.may_find_lost() {
-            true => all.minus(self.joined()).minus(self.given_up(cx)),
-            false => Mask::NONE,
+            true => all.minus(self.joined()).minus(self.abandoned_members(cx)),
+            false => SlotMask::NONE,
         };
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         if state.is_ahead {
             // Give a merely slow member the longest hedge delay. Otherwise the guest would read the same blocks again.
-            let until = state.asked_at + cx.limits.hedge_max;
-            if !state.asked.is_empty() && cx.now < until {
+            let until = state.sent_at + cx.limits.hedge_max;
+            if !state.queried.is_empty() && cx.now < until {
                 state.hedge_at = Some(until);
                 return cx.timers.set_if_earlier(Timer::Hedge(self.index), until);
             }
             state.result = Some(Ok(Outcome::Skipped));
             return self.finish_read(cx, read);
         }
-        let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
+        let may_come = all.iter().any(|slot| self.replicas[slot].may_hold_lost_blocks);
         let is_lost = state.is_lost(cx, &self.lost) && !may_come;
         if is_lost && !away.minus(state.damaged).is_empty() {
             // No event wakes the read when the member is given up on, so use a timer.
             self.io.reads_wait = true;
             return self.arm_retry(cx);
         }
-        if is_lost || all.minus(state.damaged).is_empty() && state.asked.is_empty() {
+        if is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty() {
             state.result = Some(Err(OpError::Damaged));
             return self.finish_read(cx, read);
         }
-        self.io.reads_wait |= state.asked.is_empty();
+        self.io.reads_wait |= state.queried.is_empty();
     }
 
     /// Sends an overdue read to another member as well, and raises the latency estimates of the members that are late.
@@ -409,14 +419,14 @@ impl Group {
         if state.result.is_some() {
             return;
         }
-        let asked = state.asked;
-        let since = state.asked_at;
-        let silent: Duration = cx.now.saturating_since(since);
-        for slot in asked.iter() {
+        let queried = state.queried;
+        let since = state.sent_at;
+        let unresponsive_for: Duration = cx.now.saturating_since(since);
+        for slot in queried.iter() {
             let member = self.replicas[slot].member;
-            cx.members[member].latency.silent_for(silent);
+            cx.members[member].latency.record_no_response(unresponsive_for);
         }
-        self.ask_read(cx, read);
+        self.send_read(cx, read);
     }
 
     /// Moves all reads back into the operation queue, including those already sent to members. Read-aheads are skipped
@@ -452,7 +462,7 @@ impl Group {
             members.any(|slot| self.replicas[slot].holds_all(block, is_shown))
         };
         let is_starved = |state: &ReadState| {
-            state.asked.is_empty()
+            state.queried.is_empty()
                 && state.result.is_none()
                 && state.status.is_none()
                 && cx.now.saturating_since(state.submitted_at) >= cx.limits.health_interval
@@ -462,15 +472,15 @@ impl Group {
     }
 
     /// Sends every read that has no request in flight to a member.
-    pub(super) fn ask_idle_reads(&mut self, cx: &mut Context) {
+    pub(super) fn send_idle_reads(&mut self, cx: &mut Context) {
         self.io.reads_wait = false;
         let idle: Vec<u64> = {
             let reads = self.io.reads.iter();
-            let idle = reads.filter(|(_, state)| state.asked.is_empty() && state.result.is_none());
+            let idle = reads.filter(|(_, state)| state.queried.is_empty() && state.result.is_none());
             idle.map(|(read, _)| *read).collect()
         };
         for read in idle {
-            self.ask_read(cx, read);
+            self.send_read(cx, read);
         }
         self.finish_held_reads(cx);
     }
@@ -494,51 +504,51 @@ impl Group {
 
     /// Handles a member's read response: verifies the checksums, then completes the read, retries it, or merges the
     /// good blocks.
-    pub(super) fn read_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, answer: ReadAnswer) {
+    pub(super) fn handle_read_response(&mut self, cx: &mut Context, read: u64, slot: Slot, response: ReadResponse) {
         let volume = cx.settings.id;
         let may_find_lost = self.may_find_lost();
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
         };
-        state.asked.remove(slot);
+        state.queried.remove(slot);
         let part = state.parts.remove(&slot);
         if state.result.is_some() {
             return;
         }
         let touches_lost = self.lost.touches(state.range);
         if touches_lost {
-            state.note_lost(cx, &mut self.lost, &answer, part.as_deref());
+            state.note_lost(cx, &mut self.lost, &response, part.as_deref());
         }
         if !may_find_lost && state.is_lost(cx, &self.lost) {
-            return self.ask_read(cx, read);
+            return self.send_read(cx, read);
         }
-        if state.blank.is_some() || answer.blocks.len() != state.range.count() as usize {
-            return self.read_failed(cx, read, slot, ReadFailure::Later);
+        if state.blank.is_some() || response.blocks.len() != state.range.count() as usize {
+            return self.read_failed(cx, read, slot, ReadFailure::RetryLater);
         }
-        let mut bad = bad_blocks(volume, state.range, &answer);
+        let mut bad = bad_blocks(volume, state.range, &response);
         if let Some(part) = &part {
             bad.retain(|i| part[*i as usize]);
         }
-        if cx.limits.answer_unverified() {
-            bad.retain(|i| answer.blocks[*i as usize].content == Content::Damaged);
+        if cx.limits.respond_unverified() {
+            bad.retain(|i| response.blocks[*i as usize].content == Content::Damaged);
         }
         // The member verified the data before sending, so it was corrupted in transit: retry, first with this member
         // and then with others. A block that a member reports as good is never marked damaged for this (rule 39).
-        let denied = |block: &u32| answer.blocks[*block as usize].content != Content::Damaged;
-        if bad.iter().any(denied) && state.doubts < DOUBTS_MAX {
-            state.doubts += 1;
-            return self.ask_read(cx, read);
+        let denied = |block: &u32| response.blocks[*block as usize].content != Content::Damaged;
+        if bad.iter().any(denied) && state.checksum_errors < DOUBTS_MAX {
+            state.checksum_errors += 1;
+            return self.send_read(cx, read);
         }
         if !bad.is_empty() && bad.iter().all(denied) {
-            return self.read_failed(cx, read, slot, ReadFailure::Later);
+            return self.read_failed(cx, read, slot, ReadFailure::RetryLater);
         }
         if bad.is_empty() && state.good.is_none() && part.is_none() && !touches_lost {
-            let blocks = answer.blocks;
-            let bytes = answer.bytes;
+            let blocks = response.blocks;
+            let bytes = response.bytes;
             state.result = Some(Ok(Outcome::Read(ReadOutcome { blocks, bytes })));
             return self.finish_read(cx, read);
         }
-        self.merge(cx, read, slot, answer, &bad, part.as_deref());
+        self.merge(cx, read, slot, response, &bad, part.as_deref());
     }
 
     /// Merges the good blocks of a response with those from other members. `bad` lists unusable blocks; if `part` is
@@ -548,7 +558,7 @@ impl Group {
         cx: &mut Context,
         read: u64,
         slot: Slot,
-        answer: ReadAnswer,
+        response: ReadResponse,
         bad: &[u32],
         part: Option<&[bool]>,
     ) {
@@ -557,10 +567,10 @@ impl Group {
             if part.is_some_and(|part| !part[i]) {
                 continue;
             }
-            let layer = birth_view(cx, &answer.blocks[i]);
+            let layer = birth_view(cx, &response.blocks[i]);
             if !bad.contains(&(i as u32)) {
-                self.found_again(cx, self.in_sync.minus(Mask::one(slot)), layer, block);
-            } else if answer.blocks[i].content == Content::Damaged {
+                self.mark_readable(cx, self.in_sync.minus(SlotMask::one(slot)), layer, block);
+            } else if response.blocks[i].content == Content::Damaged {
                 self.note_damage(cx, slot, layer, block);
             }
         }
@@ -569,10 +579,10 @@ impl Group {
         let count = state.range.count() as usize;
         let good = state.good.get_or_insert_with(|| vec![None; count]);
         let mut data = 0;
-        for (i, block) in answer.blocks.iter().enumerate() {
+        for (i, block) in response.blocks.iter().enumerate() {
             let content = if let Content::Data(_) = block.content {
                 data += 1;
-                block_of(&answer.bytes, data - 1).unwrap_or_default()
+                block_of(&response.bytes, data - 1).unwrap_or_default()
             } else {
                 Bytes::new()
             };
@@ -591,11 +601,11 @@ impl Group {
             if !bad.is_empty() {
                 // A member that held only part of the range may have more of it later.
                 self.arm_retry(cx);
-            } else if !state.asked.is_empty() {
+            } else if !state.queried.is_empty() {
                 // Responses for the remaining blocks are still in flight.
                 return;
             }
-            return self.ask_read(cx, read);
+            return self.send_read(cx, read);
         }
         let blocks = good.iter().flatten().map(|(block, _)| *block).collect();
         let bytes = good.iter().flatten().map(|(_, bytes)| bytes.clone());
@@ -605,11 +615,11 @@ impl Group {
     }
 
     /// Handles a page of a member's block list for a block status query, change list or blank check.
-    pub(super) fn status_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
+    pub(super) fn handle_status_page(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
         };
-        state.asked.remove(slot);
+        state.queried.remove(slot);
         if state.result.is_some() {
             return;
         }
@@ -626,17 +636,17 @@ impl Group {
             let Some(part) = run.range.intersection(&range).filter(|_| run.layer == layer) else {
                 continue;
             };
-            status.push(part.start(), Listed::Nothing);
-            status.push(part.end(), Listed::of(run.state.content));
+            status.push(part.start(), BlockChange::Unchanged);
+            status.push(part.end(), BlockChange::of(run.state.content));
         }
         let more = page.next.filter(|next| {
             (next.chunk, next.layer) == (range.chunk(), layer) && next.block < range.end() && *next > from
         });
         if let Some(next) = more {
             status.from = next;
-            return self.go_on_listing(cx, read, slot);
+            return self.request_next_page(cx, read, slot);
         }
-        status.push(range.end(), Listed::Nothing);
+        status.push(range.end(), BlockChange::Unchanged);
         let mut runs = std::mem::take(&mut status.runs);
         if let Some(held) = state.parts.remove(&slot) {
             runs = with_unlisted(&runs, &held);
@@ -646,7 +656,7 @@ impl Group {
             // Report everything as data if the member may have an old version of a lost block, or if after a rollback
             // the head no longer descends from `above`.
             Some(above) if self.lost.touches(range) || !is_on_path(cx, above) => {
-                Outcome::Listed(vec![(range.count(), Listed::Data)])
+                Outcome::Listed(vec![(range.count(), BlockChange::Data)])
             }
             Some(_) => Outcome::Listed(runs),
         }));
@@ -655,10 +665,10 @@ impl Group {
 
     /// Requests the next page of a block list from the same member, because pages from different members can't be
     /// combined.
-    fn go_on_listing(&mut self, cx: &mut Context, read: u64, slot: Slot) {
+    fn request_next_page(&mut self, cx: &mut Context, read: u64, slot: Slot) {
         let state = &self.io.reads[&read];
         if state.parts.contains_key(&slot) || self.head_holders(cx, state.range).contains(slot) {
-            self.ask_reader(cx, read, slot);
+            self.send_read_to(cx, read, slot);
         } else {
             self.read_failed(cx, read, slot, ReadFailure::Lost);
         }
@@ -669,14 +679,14 @@ impl Group {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
         };
-        state.asked.remove(slot);
+        state.queried.remove(slot);
         state.parts.remove(&slot);
         if state.blank.is_some() && state.result.is_none() {
             return self.end_blank(cx, read, false);
         }
         match failure {
             ReadFailure::Lost => {}
-            ReadFailure::Later => state.tried.insert(slot),
+            ReadFailure::RetryLater => state.tried.insert(slot),
             ReadFailure::Unreadable => {
                 state.tried.insert(slot);
                 state.damaged.insert(slot);
@@ -685,10 +695,10 @@ impl Group {
         if let Some(lists) = &mut state.status {
             lists.remove(&slot);
         }
-        if state.asked.is_empty() {
-            self.ask_read(cx, read);
+        if state.queried.is_empty() {
+            self.send_read(cx, read);
         }
-        if failure == ReadFailure::Later {
+        if failure == ReadFailure::RetryLater {
             self.arm_retry(cx);
         }
     }
@@ -696,11 +706,11 @@ impl Group {
     /// Retries idle reads, including on members that failed earlier, except those with damaged blocks.
     pub(super) fn retry_reads(&mut self, cx: &mut Context) {
         for state in self.io.reads.values_mut() {
-            if state.asked.is_empty() {
+            if state.queried.is_empty() {
                 state.tried = state.damaged;
             }
         }
-        self.ask_idle_reads(cx);
+        self.send_idle_reads(cx);
     }
 
     /// Completes a read that has its result, if enough members have confirmed our generation. Otherwise holds the read
@@ -713,11 +723,11 @@ impl Group {
             return;
         }
         let began = state.began;
-        if !state.is_ahead && !self.is_vouched(cx, began) {
+        if !state.is_ahead && !self.is_read_confirmed(cx, began) {
             self.io.held_reads.insert(read);
             cx.may_hold_reads = true;
-            self.watch(cx);
-            return self.ask_to_vouch(cx, began, None);
+            self.schedule_health_check(cx);
+            return self.request_confirms(cx, began, None);
         }
         assert!(cx.fenced.is_none(), "nothing is read after a newer attachment was seen");
         self.io.held_reads.remove(&read);
@@ -750,32 +760,32 @@ fn is_on_path(cx: &Context, version: Version) -> bool {
 }
 
 /// Reduces a block list to runs of (block count, has data).
-fn with_data(runs: &[(u32, Listed)]) -> Vec<(u32, bool)> {
-    let alike = runs.chunk_by(|a, b| (a.1 == Listed::Data) == (b.1 == Listed::Data));
+fn with_data(runs: &[(u32, BlockChange)]) -> Vec<(u32, bool)> {
+    let alike = runs.chunk_by(|a, b| (a.1 == BlockChange::Data) == (b.1 == BlockChange::Data));
     alike
-        .map(|runs| (runs.iter().map(|run| run.0).sum(), runs[0].1 == Listed::Data))
+        .map(|runs| (runs.iter().map(|run| run.0).sum(), runs[0].1 == BlockChange::Data))
         .collect()
 }
 
 /// Corrects the block list of a member that holds only part of the range: blocks not flagged in `held` may have data,
 /// so they count as data.
-fn with_unlisted(runs: &[(u32, Listed)], held: &[bool]) -> Vec<(u32, Listed)> {
+fn with_unlisted(runs: &[(u32, BlockChange)], held: &[bool]) -> Vec<(u32, BlockChange)> {
     let listed = runs
         .iter()
         .flat_map(|(count, data)| std::iter::repeat_n(*data, *count as usize));
-    let data: Vec<Listed> = listed
+    let data: Vec<BlockChange> = listed
         .zip(held)
-        .map(|(kind, held)| if *held { kind } else { Listed::Data })
+        .map(|(kind, held)| if *held { kind } else { BlockChange::Data })
         .collect();
     let runs = data.chunk_by(|a, b| a == b);
     runs.map(|run| (run.len() as u32, run[0])).collect()
 }
 
 /// Returns the offsets of the unusable blocks in a read response: those damaged on the member or with a wrong checksum.
-pub(super) fn bad_blocks(volume: VolumeId, range: BlockRange, answer: &ReadAnswer) -> Vec<u32> {
+pub(super) fn bad_blocks(volume: VolumeId, range: BlockRange, response: &ReadResponse) -> Vec<u32> {
     let mut bad = Vec::new();
-    let mut data = answer.bytes.iter().flat_map(|piece| piece.chunks_exact(BLOCK_BYTES));
-    for (block, i) in answer.blocks.iter().zip(0..range.count()) {
+    let mut data = response.bytes.iter().flat_map(|piece| piece.chunks_exact(BLOCK_BYTES));
+    for (block, i) in response.blocks.iter().zip(0..range.count()) {
         let good = match block.content {
             Content::Absent | Content::Zero => true,
             Content::Damaged => false,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ask, Group, Mask, ReadFailure, Slot};
+use super::{Group, GroupQuery, ReadFailure, Slot, SlotMask};
 use crate::frame::Class;
 use crate::message::Message;
 use crate::replication::attachment::context::Context;
@@ -17,14 +17,14 @@ pub(super) struct Repairs {
     /// Source member of each in-flight copy, by job id.
     open: BTreeMap<u64, Slot>,
     /// Sources of the copies that will never get a response, but may still be applied.
-    unanswered: Mask,
+    orphaned: SlotMask,
     /// True if the source of such a copy has lost acknowledged writes (rule 27).
-    has_source_forgotten: bool,
+    source_lost_commits: bool,
 }
 
 impl Repairs {
-    fn sources(&self) -> Mask {
-        self.open.values().copied().collect::<Mask>().or(self.unanswered)
+    fn sources(&self) -> SlotMask {
+        self.open.values().copied().collect::<SlotMask>().or(self.orphaned)
     }
 
     /// Stops tracking a copy, because it is durable.
@@ -36,18 +36,18 @@ impl Repairs {
     /// source is remembered.
     pub(super) fn failed(&mut self, job: u64, failure: ReadFailure) {
         if let Some(source) = self.open.remove(&job).filter(|_| failure == ReadFailure::Lost) {
-            self.unanswered.insert(source);
+            self.orphaned.insert(source);
         }
     }
 
     /// Records that the member in `slot` has lost acknowledged writes.
-    pub(super) fn forgot(&mut self, slot: Slot) {
-        self.has_source_forgotten |= self.sources().contains(slot);
+    pub(super) fn note_lost_commits(&mut self, slot: Slot) {
+        self.source_lost_commits |= self.sources().contains(slot);
     }
 
     /// Returns true if comparing `members` finds versions at least as new as any delayed copy.
-    pub(super) fn are_covered_by(&self, members: Mask) -> bool {
-        !self.has_source_forgotten && self.sources().minus(members).is_empty()
+    pub(super) fn are_covered_by(&self, members: SlotMask) -> bool {
+        !self.source_lost_commits && self.sources().minus(members).is_empty()
     }
 }
 
@@ -56,21 +56,21 @@ impl Group {
     pub(crate) fn send_copy(&mut self, cx: &mut Context, target: Slot, job: u64, copy: Message) {
         if !self.phase.is_serving() {
             let source = self.replicas[target].jobs[&job].source;
-            self.opening.repairs.open.insert(job, source);
+            self.startup.repairs.open.insert(job, source);
         }
-        let what = Ask::CopyWrite { target, job };
-        self.send(cx, Mask::one(target), Class::Repair, copy, what);
+        let what = GroupQuery::CopyWrite { target, job };
+        self.send(cx, SlotMask::one(target), Class::Repair, copy, what);
     }
 
     /// Returns true if comparing only `members` is safe despite delayed repair copies. If not, the group waits for the
     /// other members or requests a new attachment.
-    pub(super) fn may_compare(&mut self, cx: &mut Context, members: Mask) -> bool {
-        if self.opening.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
+    pub(super) fn may_compare(&mut self, cx: &mut Context, members: SlotMask) -> bool {
+        if self.startup.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
             return true;
         }
         if !cx.is_meta_fresh() {
             // A new attachment needs meta. Meanwhile the missing member may return.
-            cx.meta.is_wanted = true;
+            cx.meta.needs_refresh = true;
             self.arm_retry(cx);
         } else if !self.awaits_renewal {
             self.await_renewal(cx);

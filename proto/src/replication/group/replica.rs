@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::DirtyMap;
-use super::copy::damage::Noted;
-use super::copy::job::Job;
-use super::copy::resync::Compare;
+use super::copy::damage::DamagedBlocks;
+use super::copy::job::CopyJob;
+use super::copy::resync::ResyncComparison;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::replication::attachment::members::MemberId;
@@ -34,9 +34,9 @@ pub(super) struct Replica {
     /// The stable watermark that the device reported when it joined (rule 30).
     pub(super) stable: Version,
     /// Highest snapshot cut through which the replica is known to have every version.
-    pub(super) whole: Version,
+    pub(super) synced_through: Version,
     /// Reason why the replica comparison at attach continues without this member, if it does (rule 31).
-    pub(super) skipped: Option<Skipped>,
+    pub(super) skipped: Option<SkipReason>,
     /// Dirty map: blocks for which this replica may be older than the newest acknowledged version (rule 14).
     pub(super) dirty: DirtyMap,
     /// True if the replica's content is unknown until it has been compared with a complete member.
@@ -45,7 +45,7 @@ pub(super) struct Replica {
     /// were never acknowledged (rule 21).
     pub(super) resync: bool,
     /// True if the replica has lost acknowledged writes and has not been compared since (rule 27).
-    pub(super) has_forgotten: bool,
+    pub(super) has_lost_commits: bool,
     /// True if this attachment created the replica and has not compared it since.
     pub(super) is_new: bool,
     /// True if an early read timed out on this member, and it has not responded to one since.
@@ -54,50 +54,50 @@ pub(super) struct Replica {
     /// overwritten (rule 34).
     pub(super) higher: bool,
     /// The running comparison of this replica with a complete member, while `stale` is set.
-    pub(super) compare: Option<Compare>,
+    pub(super) compare: Option<ResyncComparison>,
     /// Progress of this replica's comparison: all earlier chunks are done. An interrupted comparison resumes here.
     pub(super) compared: ChunkIndex,
     /// In-flight copies to this replica, by job id. It still lacks their blocks, although they are no longer in
     /// `dirty`.
-    pub(super) jobs: BTreeMap<u64, Job>,
+    pub(super) jobs: BTreeMap<u64, CopyJob>,
     /// Time before which no copy to this replica starts, because the last one failed.
     pub(super) copy_paused: Option<Time>,
     /// Position in `dirty` from which to search for the next blocks to copy.
     pub(super) copy_from: (ChunkIndex, Layer, u32),
     /// Position in a chunk up to which long holes have been found and sent. The remaining dirty blocks before it are
     /// copied as data.
-    pub(super) surveyed: Option<(ChunkIndex, Layer, u32)>,
+    pub(super) holes_scanned: Option<(ChunkIndex, Layer, u32)>,
     /// Number of blocks copied to this replica since its last comparison began.
     pub(super) copied_blocks: u64,
     /// Blocks that this replica stores but can't read (rule 36).
-    pub(super) damaged: Noted,
+    pub(super) damaged: DamagedBlocks,
     /// True if this replica may hold a good copy of blocks that are marked as lost. All members are compared as soon as
     /// it is in sync and reachable (rule 38).
-    pub(super) may_have_lost: bool,
+    pub(super) may_hold_lost_blocks: bool,
     /// True if this member has timed out on a list or read request needed to fill another member.
-    pub(super) silent: bool,
+    pub(super) unresponsive: bool,
     /// Number of consecutive copy reads from this member that were corrupted in transit.
-    pub(super) spoilt: u64,
+    pub(super) corrupt_reads: u64,
     /// Number of writes that are acknowledged to the guest but still await this member's response.
     pub(super) lag_ops: usize,
     /// Total size of the writes counted in `lag_ops`.
     pub(super) lag_bytes: u64,
     /// Number of write requests in flight to this member, including those whose response is no longer needed.
-    pub(super) unanswered: usize,
+    pub(super) outstanding: usize,
     /// True if this member is sent no more writes for now, because too many await its response (rule 14).
     pub(super) behind: bool,
     /// True if it has already been logged that this member is full.
-    pub(super) told_full: bool,
+    pub(super) full_logged: bool,
     /// True if it has already been logged that this member has fallen behind.
-    pub(super) told_behind: bool,
+    pub(super) behind_logged: bool,
     pub(super) health: Health,
 }
 
 /// Reason why a member was excluded from the replica comparison at attach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Skipped {
+pub(super) enum SkipReason {
     /// The member was unresponsive. Its next response includes it again.
-    Silent,
+    Unresponsive,
     /// The member rejected the comparison's requests, though it may serve all others. It is included again only if too
     /// few other members remain.
     Refused,
@@ -107,9 +107,9 @@ pub(super) enum Skipped {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health {
     /// Start of the current unhealthy period. Brief healthy intervals do not reset it.
-    pub(super) troubled_since: Option<Time>,
+    pub(super) unhealthy_since: Option<Time>,
     /// Start of the current healthy interval.
-    pub(super) well_since: Option<Time>,
+    pub(super) healthy_since: Option<Time>,
     /// Time at which the device was admitted to the in-sync set, if that happened under this attachment.
     pub(super) admitted_at: Option<Time>,
     /// Earliest time at which the ejected device may rejoin.
@@ -117,14 +117,14 @@ pub(super) struct Health {
     /// The most recent backoff between an ejection and `rejoin_at`.
     pub(super) rejoin_pause: Duration,
     /// Set while the device keeps rejecting requests to list its blocks or to handle copies.
-    pub(super) refuses: Option<Refuses>,
+    pub(super) refusals: Option<RefusalStreak>,
     /// Time until which the device is assumed to have no space for new data.
     pub(super) full_until: Time,
 }
 
 /// Times of the first and the latest rejection in a series from one device.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Refuses {
+pub(super) struct RefusalStreak {
     pub(super) since: Time,
     pub(super) last: Time,
 }
@@ -136,12 +136,12 @@ impl Replica {
             role,
             joined: false,
             stable: Version::ZERO,
-            whole: Version::ZERO,
+            synced_through: Version::ZERO,
             skipped: None,
             dirty: DirtyMap::new(limits.dirty_runs_max),
             stale: role == Role::Joining,
             resync: role == Role::Joining,
-            has_forgotten: false,
+            has_lost_commits: false,
             is_new: false,
             is_late: false,
             higher: false,
@@ -150,18 +150,18 @@ impl Replica {
             jobs: BTreeMap::new(),
             copy_paused: None,
             copy_from: Default::default(),
-            surveyed: None,
+            holes_scanned: None,
             copied_blocks: 0,
-            damaged: Noted::default(),
-            may_have_lost: false,
-            silent: false,
-            spoilt: 0,
+            damaged: DamagedBlocks::default(),
+            may_hold_lost_blocks: false,
+            unresponsive: false,
+            corrupt_reads: 0,
             lag_ops: 0,
             lag_bytes: 0,
-            unanswered: 0,
+            outstanding: 0,
             behind: false,
-            told_full: false,
-            told_behind: false,
+            full_logged: false,
+            behind_logged: false,
             health: Health::default(),
         }
     }
@@ -180,23 +180,23 @@ impl Replica {
             joined: self.joined,
             stable: self.stable,
             skipped: self.skipped,
-            has_forgotten: self.has_forgotten,
+            has_lost_commits: self.has_lost_commits,
             is_new: self.is_new,
             is_late: self.is_late,
             copy_from: self.copy_from,
-            surveyed: self.surveyed,
+            holes_scanned: self.holes_scanned,
             copied_blocks: if self.role == Role::Joining {
                 0
             } else {
                 self.copied_blocks
             },
-            silent: self.silent,
-            spoilt: self.spoilt,
+            unresponsive: self.unresponsive,
+            corrupt_reads: self.corrupt_reads,
             lag_ops: self.lag_ops,
             lag_bytes: self.lag_bytes,
-            unanswered: self.unanswered,
-            told_full: self.told_full,
-            told_behind: self.told_behind,
+            outstanding: self.outstanding,
+            full_logged: self.full_logged,
+            behind_logged: self.behind_logged,
             health: self.health,
             ..Replica::new(self.member, self.role, limits)
         };
@@ -204,14 +204,14 @@ impl Replica {
 
     /// Marks the replica as trustworthy again, because it was compared and has everything that the others have.
     pub(super) fn trust(&mut self) {
-        (self.has_forgotten, self.is_new) = (false, false);
+        (self.has_lost_commits, self.is_new) = (false, false);
     }
 
     /// Marks the replica's content as unknown, so that it is compared with a complete member.
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
         (self.compare, self.compared) = (None, ChunkIndex(0));
-        self.whole = Version::ZERO;
+        self.synced_through = Version::ZERO;
         self.copied_blocks = 0;
     }
 
@@ -221,7 +221,7 @@ impl Replica {
         let (chunk, layer, block) = self.copy_from;
         let (layer, range) = self.dirty.run_from(chunk, layer, block, max)?;
         let surveyed = |(chunk, of, end): (_, Layer, u32)| (chunk, of) == (range.chunk(), layer) && range.start() < end;
-        if range.count() < max || self.surveyed.is_some_and(surveyed) {
+        if range.count() < max || self.holes_scanned.is_some_and(surveyed) {
             return Some((layer, range));
         }
         self.dirty
@@ -232,7 +232,7 @@ impl Replica {
     /// that scattered blocks do not wait for each other's round trips.
     pub(super) fn takes_copy(&self, limits: &ReplicationLimits) -> bool {
         let least = limits.copy_blocks.div_ceil(SMALL_COPIES_PER_COPY);
-        let weight = |job: &Job| job.range.count().clamp(least, limits.copy_blocks) as usize;
+        let weight = |job: &CopyJob| job.range.count().clamp(least, limits.copy_blocks) as usize;
         self.jobs.values().map(weight).sum::<usize>() < limits.copies_in_flight * limits.copy_blocks as usize
     }
 
@@ -247,7 +247,7 @@ impl Replica {
         self.holds_all(range, |other| other == layer)
     }
 
-    /// Returns true if the replica is known to be up to date for `range` in every layer that satisfies `is_meant`,
+    /// Returns true if the replica is known to be up to date for `range` in every layer that satisfies `matches_key`,
     /// apart from writes in flight.
     pub(super) fn holds_all(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.stale

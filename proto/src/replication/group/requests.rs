@@ -1,6 +1,6 @@
 //! The kinds of requests that a group sends to its members, and the routing of their responses and failures.
 
-use super::{Group, Mask, ReadFailure, Slot};
+use super::{Group, ReadFailure, Slot, SlotMask};
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Message};
 use crate::replication::api::{OpError, RequestId};
@@ -11,7 +11,7 @@ use crate::time::Time;
 
 /// Purpose of a request to a group member, with the ids needed to route its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum GroupQuery {
     /// Join the group.
     Join,
     /// Store the write with number `seq`, which carries `bytes` bytes of data.
@@ -27,7 +27,7 @@ pub(crate) enum Ask {
     /// List block versions, for the comparison of `target` with a complete member.
     Compare { target: Slot, id: u64 },
     /// List a range that `target` lacks, to find the holes in it.
-    Survey { target: Slot, job: u64 },
+    HoleScan { target: Slot, job: u64 },
     /// Read blocks in order to copy them to `target`.
     CopyRead { target: Slot, job: u64 },
     /// Fetch blocks directly from another member.
@@ -41,11 +41,18 @@ pub(crate) enum Ask {
 }
 
 impl Group {
-    /// Sends one message to the members in `to`, and registers it under the purpose `ask`.
-    pub(super) fn send(&self, cx: &mut Context, to: Mask, class: Class, message: Message, ask: Ask) -> RequestId {
+    /// Sends one message to the members in `to`, and registers it under the purpose `query`.
+    pub(super) fn send(
+        &self,
+        cx: &mut Context,
+        to: SlotMask,
+        class: Class,
+        message: Message,
+        query: GroupQuery,
+    ) -> RequestId {
         let devices = to.iter().map(|slot| cx.members[self.member_at(slot)].device);
         let devices = devices.collect();
-        cx.send(devices, to, class, message, Purpose::Group(self.index, ask))
+        cx.send(devices, to, class, message, Purpose::Group(self.index, query))
     }
 
     /// Returns the attachment-wide id of the device in `slot`.
@@ -53,80 +60,101 @@ impl Group {
         self.replicas[slot].member
     }
 
-    /// Dispatches a member's successful response to the request `ask`, which was sent at `at`.
-    pub(crate) fn answered(&mut self, cx: &mut Context, slot: Slot, ask: Ask, at: Time, message: Message) {
+    /// Dispatches a member's successful response to the request `query`, which was sent at `at`.
+    pub(crate) fn handle_response(
+        &mut self,
+        cx: &mut Context,
+        slot: Slot,
+        query: GroupQuery,
+        at: Time,
+        message: Message,
+    ) {
         let m = self.member_at(slot);
         // Only these responses prove disk progress; a process whose disk hangs can still send the others.
-        if matches!(message, Message::Durable(_)) || matches!(ask, Ask::Reconcile { .. } | Ask::Compare { .. }) {
+        if matches!(message, Message::Durable(_))
+            || matches!(query, GroupQuery::Reconcile { .. } | GroupQuery::Compare { .. })
+        {
             cx.members[m].progressed = cx.now;
         }
-        match (ask, message) {
-            (Ask::Join, Message::Joined(joined)) => self.member_joined(cx, slot, &joined),
-            (Ask::Write { seq, .. }, Message::Durable(_)) => {
+        match (query, message) {
+            (GroupQuery::Join, Message::Joined(joined)) => self.member_joined(cx, slot, &joined),
+            (GroupQuery::Write { seq, .. }, Message::Durable(_)) => {
                 let now = cx.now;
                 let took = cx.waited(at);
-                cx.members[m].wrote(now, took);
+                cx.members[m].record_write(now, took);
                 self.write_durable(cx, seq, slot);
             }
-            (Ask::Read { read }, Message::ReadAnswer(answer)) => {
+            (GroupQuery::Read { read }, Message::ReadAnswer(response)) => {
                 let took = cx.waited(at);
                 cx.members[m].latency.sample(took);
-                self.read_answered(cx, read, slot, answer);
+                self.handle_read_response(cx, read, slot, response);
             }
-            (Ask::Read { read }, Message::Collected(page)) => self.status_answered(cx, read, slot, &page),
-            (Ask::EarlyRead { read }, Message::ReadAnswer(answer)) => self.early_answered(cx, read, slot, Some(answer)),
-            (Ask::UndoRead { seq }, Message::ReadAnswer(answer)) => self.undo_read(cx, seq, slot, Some(answer)),
-            (Ask::Reconcile { id }, Message::Collected(page)) => self.reconcile_page(cx, id, slot, page),
-            (Ask::Compare { target, id }, Message::Collected(page)) => self.compare_page(cx, target, id, slot, page),
-            (Ask::Survey { target, job }, Message::Collected(page)) => self.surveyed(cx, target, job, &page),
-            (Ask::CopyRead { target, job }, Message::ReadAnswer(answer)) => self.copy_read(cx, target, job, answer),
-            (Ask::CopyFetch { target, job }, Message::Durable(_)) => self.fetch_done(cx, target, job),
-            (Ask::CopyWrite { target, job }, Message::Durable(_)) => {
-                self.opening.repairs.done(job);
+            (GroupQuery::Read { read }, Message::Collected(page)) => self.handle_status_page(cx, read, slot, &page),
+            (GroupQuery::EarlyRead { read }, Message::ReadAnswer(response)) => {
+                self.handle_early_response(cx, read, slot, Some(response))
+            }
+            (GroupQuery::UndoRead { seq }, Message::ReadAnswer(response)) => {
+                self.undo_read(cx, seq, slot, Some(response))
+            }
+            (GroupQuery::Reconcile { id }, Message::Collected(page)) => self.reconcile_page(cx, id, slot, page),
+            (GroupQuery::Compare { target, id }, Message::Collected(page)) => {
+                self.compare_page(cx, target, id, slot, page)
+            }
+            (GroupQuery::HoleScan { target, job }, Message::Collected(page)) => {
+                self.handle_hole_scan(cx, target, job, &page)
+            }
+            (GroupQuery::CopyRead { target, job }, Message::ReadAnswer(response)) => {
+                self.copy_read(cx, target, job, response)
+            }
+            (GroupQuery::CopyFetch { target, job }, Message::Durable(_)) => self.fetch_done(cx, target, job),
+            (GroupQuery::CopyWrite { target, job }, Message::Durable(_)) => {
+                self.startup.repairs.done(job);
                 self.copy_done(cx, target, job);
             }
-            (Ask::Holes { id }, Message::Collected(page)) => self.holes_listed(cx, id, slot, &page),
-            (Ask::Fill { id }, Message::Durable(_)) => self.flatten_answered(cx, id, slot),
-            (ask, message) => {
-                cx.refused(m, format!("it answered {ask:?} with {}", message.name()));
-                self.request_lost(cx, slot, ask, ReadFailure::Later);
+            (GroupQuery::Holes { id }, Message::Collected(page)) => self.holes_listed(cx, id, slot, &page),
+            (GroupQuery::Fill { id }, Message::Durable(_)) => self.handle_flatten_response(cx, id, slot),
+            (query, message) => {
+                cx.log_refusal(m, format!("it answered {query:?} with {}", message.name()));
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
         }
     }
 
     /// Handles a member's rejection of a request, for errors that concern only this request rather than the entire
     /// device.
-    pub(crate) fn request_refused(&mut self, cx: &mut Context, slot: Slot, ask: Ask, failed: &Failed) {
-        match (failed.kind, ask) {
-            (FailureKind::NoSpace, Ask::Write { seq, .. }) => self.write_refused(cx, seq, slot),
+    pub(crate) fn request_refused(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery, failed: &Failed) {
+        match (failed.kind, query) {
+            (FailureKind::NoSpace, GroupQuery::Write { seq, .. }) => self.write_refused(cx, seq, slot),
             (FailureKind::NoSpace, _) => {
-                self.tell_full(cx, slot);
+                self.log_full(cx, slot);
                 if self.phase.is_comparing() {
                     // The comparison can't finish with a member that has no space for copies.
-                    self.could_not(cx, slot, ask);
+                    self.record_refusal(cx, slot, query);
                 }
-                self.request_lost(cx, slot, ask, ReadFailure::Later);
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
             (FailureKind::OtherTable, _) => {
-                self.could_not(cx, slot, ask);
-                self.request_lost(cx, slot, ask, ReadFailure::Later);
+                self.record_refusal(cx, slot, query);
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
             (FailureKind::Unreadable, _) => {
-                self.could_not(cx, slot, ask);
-                self.request_lost(cx, slot, ask, ReadFailure::Unreadable);
+                self.record_refusal(cx, slot, query);
+                self.request_lost(cx, slot, query, ReadFailure::Unreadable);
             }
-            (FailureKind::PeerUnreachable | FailureKind::NotFetched, Ask::CopyFetch { target, job }) => {
+            (FailureKind::PeerUnreachable | FailureKind::NotFetched, GroupQuery::CopyFetch { target, job }) => {
                 self.fetch_failed(cx, target, job, failed);
             }
-            (FailureKind::PeerUnreachable, Ask::CopyWrite { target, job }) => {
+            (FailureKind::PeerUnreachable, GroupQuery::CopyWrite { target, job }) => {
                 self.source_unreachable(cx, target, job, failed);
-                self.request_lost(cx, slot, ask, ReadFailure::Later);
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
-            (FailureKind::NotFetched, Ask::CopyWrite { .. }) => self.request_lost(cx, slot, ask, ReadFailure::Later),
+            (FailureKind::NotFetched, GroupQuery::CopyWrite { .. }) => {
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater)
+            }
             _ => {
                 let m = self.member_at(slot);
-                cx.refused(m, failed.to_string());
-                self.request_lost(cx, slot, ask, ReadFailure::Later);
+                cx.log_refusal(m, failed.to_string());
+                self.request_lost(cx, slot, query, ReadFailure::RetryLater);
                 cx.arm_member(m);
             }
         }
@@ -134,11 +162,11 @@ impl Group {
 
     /// Only for the planted bug `IgnoreFenced`: a `Fenced` response fails just the rejected write instead of the entire
     /// attachment.
-    pub(crate) fn fail_alone(&mut self, cx: &mut Context, slot: Slot, ask: Ask) {
-        let Ask::Write { seq, .. } = ask else {
-            return self.request_lost(cx, slot, ask, ReadFailure::Later);
+    pub(crate) fn fail_alone(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery) {
+        let GroupQuery::Write { seq, .. } = query else {
+            return self.request_lost(cx, slot, query, ReadFailure::RetryLater);
         };
-        self.write_answered(cx, slot);
+        self.account_write_response(cx, slot);
         let open = self.io.writes.get(&seq).filter(|write| !write.acknowledged);
         if let Some((waiter, range)) = open.map(|write| (write.waiter, write.range)) {
             self.io.writes.remove(&seq);
@@ -148,33 +176,35 @@ impl Group {
     }
 
     /// Handles a request that was rejected or will get no response, by arranging a retry on the same or another member.
-    pub(crate) fn request_lost(&mut self, cx: &mut Context, slot: Slot, ask: Ask, failure: ReadFailure) {
+    pub(crate) fn request_lost(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery, failure: ReadFailure) {
         let m = self.member_at(slot);
-        match ask {
-            Ask::Join => cx.arm_member(m),
-            Ask::Write { seq, .. } => {
+        match query {
+            GroupQuery::Join => cx.arm_member(m),
+            GroupQuery::Write { seq, .. } => {
                 self.write_lost(cx, seq, slot);
                 if cx.members[m].connected {
                     self.arm_retry(cx);
                 }
             }
-            Ask::UndoRead { seq } => self.undo_read(cx, seq, slot, None),
-            Ask::Read { read } => self.read_failed(cx, read, slot, failure),
-            Ask::EarlyRead { read } => self.early_answered(cx, read, slot, None),
-            Ask::Reconcile { id } => {
+            GroupQuery::UndoRead { seq } => self.undo_read(cx, seq, slot, None),
+            GroupQuery::Read { read } => self.read_failed(cx, read, slot, failure),
+            GroupQuery::EarlyRead { read } => self.handle_early_response(cx, read, slot, None),
+            GroupQuery::Reconcile { id } => {
                 // A skipped member's list request stays outstanding until it is ejected. Its loss must not abort a
                 // later comparison.
                 if self.phase.comparison().map(|reconcile| reconcile.id) == Some(id) {
                     self.reconcile_lost(cx);
                 }
             }
-            Ask::Holes { id } | Ask::Fill { id } => self.flatten_failed(cx, id),
-            Ask::Compare { target, id } => self.compare_lost(cx, target, id),
-            Ask::Survey { target, job } | Ask::CopyRead { target, job } | Ask::CopyFetch { target, job } => {
+            GroupQuery::Holes { id } | GroupQuery::Fill { id } => self.flatten_failed(cx, id),
+            GroupQuery::Compare { target, id } => self.compare_lost(cx, target, id),
+            GroupQuery::HoleScan { target, job }
+            | GroupQuery::CopyRead { target, job }
+            | GroupQuery::CopyFetch { target, job } => {
                 self.copy_lost(cx, target, job);
             }
-            Ask::CopyWrite { target, job } => {
-                self.opening.repairs.failed(job, failure);
+            GroupQuery::CopyWrite { target, job } => {
+                self.startup.repairs.failed(job, failure);
                 self.copy_lost(cx, target, job);
             }
         }

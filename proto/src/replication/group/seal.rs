@@ -1,14 +1,14 @@
 //! Joins sealed devices to a group (rules 3, 4 and 6), and moves the group through its phases until it is served.
 
 use super::compare::Comparison;
-use super::{Ask, Group, Mask, Opening, Phase, Role, Slot, Step};
+use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask, StartupState, Step};
 use crate::frame::Class;
 use crate::ids::Version;
 use crate::message::{Join, Joined, Message, ReplicaRole};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::attachment::describe::Describing;
+use crate::replication::attachment::describe::DescriptorSync;
 use crate::time::Time;
 
 impl Group {
@@ -19,7 +19,7 @@ impl Group {
     }
 
     /// Joins the members whose devices are already sealed, for a group that was just added to the attachment.
-    pub(crate) fn meet_sealed(&mut self, cx: &mut Context) {
+    pub(crate) fn join_sealed_members(&mut self, cx: &mut Context) {
         for slot in self.slots(|replica| cx.members[replica.member].sealed).iter() {
             self.member_sealed(cx, slot);
         }
@@ -35,8 +35,8 @@ impl Group {
             Role::Out => return,
         };
         let is_needed = !replica.joined || !self.informed.contains(slot);
-        let is_possible = cx.members[replica.member].describing == Describing::Done && cx.may_inform();
-        if !is_needed || !is_possible || self.awaits_renewal || self.is_asked(cx, slot) {
+        let is_possible = cx.members[replica.member].descriptor_sync == DescriptorSync::Done && cx.may_inform();
+        if !is_needed || !is_possible || self.awaits_renewal || self.is_join_in_flight(cx, slot) {
             return;
         }
         self.informing.insert(slot);
@@ -46,83 +46,83 @@ impl Group {
             role,
             config: Box::new(self.config.clone()),
         });
-        self.send(cx, Mask::one(slot), Class::Guest, join, Ask::Join);
+        self.send(cx, SlotMask::one(slot), Class::Guest, join, GroupQuery::Join);
     }
 
     /// Returns true if a `Join` request to the member in `slot` is in flight.
-    fn is_asked(&self, cx: &Context, slot: Slot) -> bool {
-        let mut asked = cx.requests.of_group(self.index);
-        asked.any(|(ask, sent)| ask == Ask::Join && sent.to.contains(slot))
+    fn is_join_in_flight(&self, cx: &Context, slot: Slot) -> bool {
+        let mut in_flight = cx.requests.of_group(self.index);
+        in_flight.any(|(query, sent)| query == GroupQuery::Join && sent.to.contains(slot))
     }
 
     /// Handles a member's `Joined` response.
-    pub(super) fn member_joined(&mut self, cx: &mut Context, slot: Slot, answer: &Joined) {
+    pub(super) fn member_joined(&mut self, cx: &mut Context, slot: Slot, response: &Joined) {
         let replica = &mut self.replicas[slot];
         if matches!(self.phase, Phase::Fenced) || replica.role == Role::Out {
             return;
         }
-        if answer.created {
-            self.opening.repairs.forgot(slot);
+        if response.created {
+            self.startup.repairs.note_lost_commits(slot);
             // The replica was recreated, so its "synced through" mark is gone.
-            let marks = &mut cx.members[replica.member].viewing.marks;
+            let marks = &mut cx.members[replica.member].view_sync.marks;
             marks
                 .iter_mut()
                 .filter(|(group, _)| *group == self.index)
                 .for_each(|(_, mark)| *mark = Version::ZERO);
         }
         if replica.joined {
-            return self.member_joined_again(cx, slot, answer);
+            return self.member_joined_again(cx, slot, response);
         }
         (replica.joined, replica.behind, replica.skipped) = (true, false, None);
         replica.is_late = false;
-        replica.stable = answer.stable;
-        self.join_answered(cx, slot);
-        if answer.created {
+        replica.stable = response.stable;
+        self.handle_join_response(cx, slot);
+        if response.created {
             let replica = &mut self.replicas[slot];
             // If this attachment has not written yet, an empty replica may just mean that the volume is new.
             replica.is_new = true;
-            replica.has_forgotten |= self.next_seq > 1 || self.phase.is_serving();
+            replica.has_lost_commits |= self.next_seq > 1 || self.phase.is_serving();
             if self.phase.is_serving() {
                 replica.distrust();
-                self.tell_behind(cx, slot);
+                self.log_behind(cx, slot);
             }
         }
         if self.io.early.len() > 0 {
-            self.look_at_early(cx);
+            self.handle_early_timer(cx);
         }
-        self.requorum(cx);
+        self.recheck_quorums(cx);
         self.touch(cx);
-        self.take_late(cx, slot);
+        self.include_late_member(cx, slot);
         self.update_phase(cx);
     }
 
     /// Handles a `Joined` response from a member that had already joined, after a configuration or descriptor change.
     /// The device may have replaced a corrupt replica with an empty one.
-    fn member_joined_again(&mut self, cx: &mut Context, slot: Slot, answer: &Joined) {
-        if answer.created {
-            self.replicas[slot].stable = answer.stable;
-            self.member_forgot(cx, slot);
+    fn member_joined_again(&mut self, cx: &mut Context, slot: Slot, response: &Joined) {
+        if response.created {
+            self.replicas[slot].stable = response.stable;
+            self.member_lost_commits(cx, slot);
             self.reconcile_lost(cx);
         }
-        self.join_answered(cx, slot);
-        self.requorum(cx);
+        self.handle_join_response(cx, slot);
+        self.recheck_quorums(cx);
         self.touch(cx);
     }
 
     /// Restarts the comparison with all members if the one in `slot` has become available while the others, already
     /// equal, were only waiting for its ejection.
-    pub(super) fn take_late(&mut self, cx: &mut Context, slot: Slot) {
-        if self.comes_late(cx, slot) {
-            self.opening.restarts += 1;
+    pub(super) fn include_late_member(&mut self, cx: &mut Context, slot: Slot) {
+        if self.is_late_arrival(cx, slot) {
+            self.startup.restarts += 1;
             (self.change, self.phase) = (None, Phase::Waiting);
         }
     }
 
     /// Returns true if the member in `slot` was the last missing in-sync member, the others are already equal, and its
     /// ejection has not been proposed to meta yet.
-    fn comes_late(&self, cx: &Context, slot: Slot) -> bool {
-        let unasked = self.change.is_none_or(|change| change.step == Step::Wanted);
-        let patient = self.opening.restarts < cx.limits.reconcile_restarts_max || !cx.is_meta_fresh();
+    fn is_late_arrival(&self, cx: &Context, slot: Slot) -> bool {
+        let unasked = self.change.is_none_or(|change| change.step == Step::Planned);
+        let patient = self.startup.restarts < cx.limits.reconcile_restarts_max || !cx.is_meta_fresh();
         self.phase.is_comparing()
             && self.reconciled_in_sync(cx).is_some()
             && unasked
@@ -139,33 +139,33 @@ impl Group {
             let complete = sealed >= cx.settings.quorums.seal(self.in_sync.len());
             self.phase = if complete { Phase::Waiting } else { Phase::Sealing };
             if complete {
-                self.go_on_without(cx);
+                self.start_compare_if_ready(cx);
             }
         }
-        self.tell_phase(cx);
+        self.log_phase(cx);
     }
 
     /// Starts the replica comparison once all members are available or the missing ones have timed out. Requires that
     /// enough members are sealed (rule 6).
-    fn go_on_without(&mut self, cx: &mut Context) {
-        if self.change.is_some_and(|change| change.step == Step::Wanted) {
+    fn start_compare_if_ready(&mut self, cx: &mut Context) {
+        if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;
         }
         if self.change.is_some() {
             // The outcome of the pending configuration change must be known first (rule 11).
             return;
         }
-        let enough = self.needed_to_go_on(cx);
+        let enough = self.needed_to_continue(cx);
         if self.present().len() < enough {
             // Too few members remain, so include the skipped ones again.
             self.replicas.values_mut().for_each(|replica| replica.skipped = None);
         }
         let present = self.present();
         if present.len() < enough {
-            self.opening.enough_since = None;
+            self.startup.enough_since = None;
             return;
         }
-        let since = *self.opening.enough_since.get_or_insert(cx.now);
+        let since = *self.startup.enough_since.get_or_insert(cx.now);
         let missing = self.in_sync.minus(self.joined());
         let usual = missing.iter().map(|slot| self.timeout(cx, slot, since)).max();
         self.serve_early_from(cx, usual.unwrap_or_default().max(cx.now) + cx.limits.early_after);
@@ -190,7 +190,7 @@ impl Group {
     }
 
     /// Handles the timeout for members that are missing at attach or that delay the replica comparison.
-    pub(crate) fn timeout_over(&mut self, cx: &mut Context) {
+    pub(crate) fn handle_member_timeout(&mut self, cx: &mut Context) {
         self.skip_stalled(cx);
         self.update_phase(cx);
     }
@@ -207,7 +207,7 @@ impl Group {
             return cx.after_waiting(since, limits.refused_timeout);
         }
         let took = since.saturating_since(cx.began.unwrap_or(since));
-        let timeout = (took * 4).clamp(limits.silent_timeout_min, limits.silent_timeout_max);
+        let timeout = (took * 4).clamp(limits.unresponsive_timeout_min, limits.unresponsive_timeout_max);
         cx.after_waiting(since, timeout)
     }
 
@@ -228,27 +228,27 @@ impl Group {
         for slot in self.in_sync.iter() {
             self.replicas[slot].trust();
         }
-        self.opening = Opening::default();
+        self.startup = StartupState::default();
         self.phase = Phase::Serving;
-        cx.look_at_views_soon();
+        cx.schedule_view_check();
         self.io.draining = false;
         self.advance_stable(cx.holder.generation);
-        self.tell_phase(cx);
+        self.log_phase(cx);
         self.queue_early_reads();
         self.queue_deferred();
-        self.go_on_early(cx);
+        self.advance_early(cx);
         self.touch(cx);
-        self.watch(cx);
+        self.schedule_health_check(cx);
     }
 
     /// Logs the group's phase and its missing members, if either has changed.
-    pub(super) fn tell_phase(&mut self, cx: &mut Context) {
+    pub(super) fn log_phase(&mut self, cx: &mut Context) {
         let phase = self.phase.name();
         let missing = match self.phase {
             Phase::Sealing | Phase::Waiting => self.in_sync.minus(self.joined()),
-            Phase::Comparing(_) | Phase::Serving | Phase::Fenced => Mask::NONE,
+            Phase::Comparing(_) | Phase::Serving | Phase::Fenced => SlotMask::NONE,
         };
-        if self.told.replace((phase, missing)) == Some((phase, missing)) {
+        if self.last_logged.replace((phase, missing)) == Some((phase, missing)) {
             return;
         }
         let members = &cx.members;
@@ -263,31 +263,31 @@ impl Group {
 
     /// Handles a member's device having lost acknowledged writes (rule 27). Nothing is read from it until it has been
     /// compared, and its responses to unacknowledged writes no longer count.
-    pub(crate) fn member_forgot(&mut self, cx: &mut Context, slot: Slot) {
-        self.opening.repairs.forgot(slot);
+    pub(crate) fn member_lost_commits(&mut self, cx: &mut Context, slot: Slot) {
+        self.startup.repairs.note_lost_commits(slot);
         let replica = &mut self.replicas[slot];
         if replica.role == Role::Out {
             return;
         }
-        replica.has_forgotten = true;
+        replica.has_lost_commits = true;
         if self.phase.is_serving() {
             replica.distrust();
             replica.jobs.clear();
         }
         for write in self.io.writes.values_mut().filter(|write| !write.acknowledged) {
             if write.durable.remove(slot) {
-                write.owed.insert(slot);
+                write.unsent.insert(slot);
                 write.doubtful.insert(slot);
             }
         }
-        self.tell_behind(cx, slot);
+        self.log_behind(cx, slot);
     }
 
     /// Marks a member as unusable until it rejoins. The caller must then drop its requests and call
     /// [`member_left`](Self::member_left).
     pub(crate) fn member_unjoined(&mut self, slot: Slot) {
         self.replicas[slot].joined = false;
-        self.give_up_fetches_from(slot);
+        self.abandon_fetches_from(slot);
     }
 
     /// Continues the group's I/O and comparison without a member that has become unusable.
@@ -300,12 +300,12 @@ impl Group {
         }
         match self.phase {
             Phase::Serving => {
-                self.tell_behind(cx, slot);
+                self.log_behind(cx, slot);
                 self.reconsider(cx);
                 self.send_open_writes(cx);
-                self.ask_idle_reads(cx);
+                self.send_idle_reads(cx);
                 self.touch(cx);
-                self.watch(cx);
+                self.schedule_health_check(cx);
             }
             Phase::Comparing(_) => {
                 let compared = self.phase.comparison().map(Comparison::participants);
@@ -316,7 +316,7 @@ impl Group {
             Phase::Sealing | Phase::Waiting | Phase::Fenced => {}
         }
         if !self.phase.is_serving() {
-            self.requorum(cx);
+            self.recheck_quorums(cx);
         }
         self.update_phase(cx);
     }

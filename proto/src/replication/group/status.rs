@@ -95,7 +95,7 @@ impl Group {
         for replica in self.replicas.values() {
             assert!(replica.lag_ops <= cx.limits.lag_ops_max, "a member's lag is bounded");
             assert!(
-                !replica.behind || replica.unanswered > 0,
+                !replica.behind || replica.outstanding > 0,
                 "a member is behind, and no answer is left that would end that"
             );
             let copies_max = cx.limits.copies_in_flight * SMALL_COPIES_PER_COPY as usize;

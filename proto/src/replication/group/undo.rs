@@ -6,11 +6,11 @@
 //! content was rewritten over it, durably on a quorum, before any read could see it. DESIGN.md, "Full devices", has the
 //! steps.
 
-use super::content::{Answers, OldContent};
+use super::content::{MergedReads, OldContent};
 use super::read::bad_blocks;
-use super::{Ask, Group, Mask, Slot, Waiter, WriteState};
+use super::{Group, GroupQuery, Slot, SlotMask, Waiter, WriteState};
 use crate::frame::Class;
-use crate::message::{Blocks, Message, Read, ReadAnswer, WriteData};
+use crate::message::{Blocks, Message, Read, ReadResponse, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -22,7 +22,7 @@ use crate::units::BlockRange;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
     /// Reading the old content from members that rejected the write. Holds those that have not responded yet.
-    Reading(Mask),
+    Reading(SlotMask),
     /// Reading this range from the clone's origin, because it was never written in the clone.
     Origin(OriginRead, BlockRange),
     /// Rewriting the old content under a newer version.
@@ -39,7 +39,7 @@ impl Group {
     /// If they reject it, nothing has to be undone. That matters when the head inherits blocks from a snapshot or
     /// origin: 1. Members b and c are full, while a accepts writes. 2. Each undo takes new space from their reserve. 3.
     /// The reserve runs out, and the guest hangs.
-    pub(super) fn first_takers(&self, cx: &Context, write: &WriteState) -> Option<Mask> {
+    pub(super) fn first_recipients(&self, cx: &Context, write: &WriteState) -> Option<SlotMask> {
         let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
         // Hold the others back only briefly: a member that still lacks a write can't be a copy source, and the quorum
         // may need a joining member.
@@ -53,14 +53,14 @@ impl Group {
         let full = self
             .slots(|replica| cx.now < replica.health.full_until)
             .minus(write.durable)
-            .and(self.vouchers());
-        (!full.is_empty() && !self.is_write_quorum(&cx.settings, self.vouchers().minus(full))).then_some(full)
+            .and(self.confirmers());
+        (!full.is_empty() && !self.is_write_quorum(&cx.settings, self.confirmers().minus(full))).then_some(full)
     }
 
     /// Handles a member's rejection of write `seq` for lack of space.
     pub(super) fn write_refused(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
-        self.write_answered(cx, slot);
-        self.tell_full(cx, slot);
+        self.account_write_response(cx, slot);
+        self.log_full(cx, slot);
         self.replicas[slot].health.full_until = cx.now + FULL_REMEMBERED;
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
@@ -75,14 +75,14 @@ impl Group {
             let replica = &mut self.replicas[slot];
             replica.lag_ops -= 1;
             replica.lag_bytes -= bytes;
-            self.miss(slot, layer, range);
-            self.tell_behind(cx, slot);
+            self.mark_dirty(slot, layer, range);
+            self.log_behind(cx, slot);
         } else {
             write.refused.insert(slot);
             if let (Waiter::Read(_), Some(message)) = (write.waiter, &mut write.message) {
                 // A read must not fail for lack of space, so let its write-back use the reserve. No further write-back
                 // starts, so the reserve suffices.
-                message.puts_back = true;
+                message.is_undo = true;
             }
             // Resend, so that a member that is behind also gets the data if the others can no longer form a quorum.
             self.send_write(cx, seq);
@@ -94,7 +94,7 @@ impl Group {
     /// Decides how to proceed with a write that some member rejected as full: keep waiting, fail it, or undo it first.
     pub(super) fn decide_refused(&mut self, cx: &mut Context, seq: u64) {
         let write = &self.io.writes[&seq];
-        let others = self.vouchers().minus(write.refused);
+        let others = self.confirmers().minus(write.refused);
         if self.is_write_quorum(&cx.settings, others) || !write.pending.is_empty() || write.undo.is_some() {
             // The write may still reach its quorum, or it is not known yet which members have it.
             return;
@@ -103,7 +103,7 @@ impl Group {
             return self.arm_retry(cx);
         };
         if write.durable.is_empty() && write.doubtful.is_empty() && !write.left_with {
-            return self.give_up_write(cx, seq, op);
+            return self.abandon_write(cx, seq, op);
         }
         let layer = write.layer;
         let range = write.range;
@@ -111,7 +111,7 @@ impl Group {
         let sources = self.old_sources(cx, seq);
         if !is_data || sources.is_empty() {
             // No member is certain to have the old content, so the write keeps waiting for its quorum.
-            self.hurry();
+            self.shorten_waits();
             return self.arm_retry(cx);
         }
         let read = Message::Read(Read {
@@ -119,16 +119,16 @@ impl Group {
             group: self.index,
             layer,
             range,
-            blocks: Blocks::Shown,
+            blocks: Blocks::Visible,
         });
         let write = self.io.writes.get_mut(&seq).expect("it was there");
-        (write.undo, write.answers) = (Some(Undo::Reading(sources)), Answers::default());
-        self.send(cx, sources, Class::Guest, read, Ask::UndoRead { seq });
+        (write.undo, write.merged) = (Some(Undo::Reading(sources)), MergedReads::default());
+        self.send(cx, sources, Class::Guest, read, GroupQuery::UndoRead { seq });
     }
 
     /// Returns the members from which to read the content that a rejected write replaced; empty if no member is certain
     /// to have it. Before the group is served a seal quorum, `S(I)`, is required, as for an early read (rule 71).
-    fn old_sources(&self, cx: &Context, seq: u64) -> Mask {
+    fn old_sources(&self, cx: &Context, seq: u64) -> SlotMask {
         let write = &self.io.writes[&seq];
         let layer = write.layer;
         let range = write.range;
@@ -136,18 +136,18 @@ impl Group {
         if !self.phase.is_serving() {
             let sources = untouched.and(self.witnesses());
             let is_enough = sources.len() >= cx.settings.quorums.seal(self.in_sync.len());
-            return if is_enough { sources } else { Mask::NONE };
+            return if is_enough { sources } else { SlotMask::NONE };
         }
         let others = self.io.writes.iter().filter(|(other, _)| **other != seq);
         let awaited = others
             .filter(|(_, write)| write.range.overlaps(&range))
-            .fold(Mask::NONE, |mask, (_, write)| mask.or(write.awaited()));
+            .fold(SlotMask::NONE, |mask, (_, write)| mask.or(write.awaited()));
         let holds = self.slots(|replica| replica.joined && replica.holds_all(range, |born| cx.inherits(layer, born)));
         let sources = untouched.minus(awaited).and(self.readable()).and(holds);
         sources.iter().take(1).collect()
     }
 
-    fn give_up_write(&mut self, cx: &mut Context, seq: u64, op: super::OpToken) {
+    fn abandon_write(&mut self, cx: &mut Context, seq: u64, op: super::OpToken) {
         let write = self.io.writes.remove(&seq).expect("the caller has it");
         self.close_write(write.range);
         self.end_write(cx, Waiter::Op(op), Err(OpError::NoSpace));
@@ -156,7 +156,7 @@ impl Group {
 
     /// Handles a member's response with the old content of a rejected write. After the last response, starts restoring
     /// that content.
-    pub(super) fn undo_read(&mut self, cx: &mut Context, seq: u64, slot: Slot, answer: Option<ReadAnswer>) {
+    pub(super) fn undo_read(&mut self, cx: &mut Context, seq: u64, slot: Slot, response: Option<ReadResponse>) {
         let volume = cx.settings.id;
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
@@ -170,28 +170,30 @@ impl Group {
         write.undo = None;
         let range = write.range;
         let version = write.message.as_ref().expect("it is not acknowledged").version;
-        let good = answer.filter(|answer| {
-            bad_blocks(volume, range, answer).is_empty()
-                && answer.blocks.len() == range.count() as usize
-                && answer.blocks.iter().all(|block| block.version < version)
+        let good = response.filter(|response| {
+            bad_blocks(volume, range, response).is_empty()
+                && response.blocks.len() == range.count() as usize
+                && response.blocks.iter().all(|block| block.version < version)
         });
-        let Some(answer) = good else { return self.arm_retry(cx) };
-        write.answers.add(&answer);
+        let Some(response) = good else {
+            return self.arm_retry(cx);
+        };
+        write.merged.add(&response);
         if !awaited.is_empty() {
             write.undo = Some(Undo::Reading(awaited));
             return;
         }
-        let old = std::mem::take(&mut write.answers).content(range, |_| true);
-        self.put_back(cx, seq, old);
+        let old = std::mem::take(&mut write.merged).content(range, |_| true);
+        self.restore_old_content(cx, seq, old);
     }
 
     /// Restores the old content of rejected write `seq`, first reading any missing part from the clone's origin.
-    fn put_back(&mut self, cx: &mut Context, seq: u64, old: OldContent) {
-        let wanted = old.wanted(cx);
-        let asked = wanted.map(|range| Undo::Origin(self.read_origin(cx, range), range));
+    fn restore_old_content(&mut self, cx: &mut Context, seq: u64, old: OldContent) {
+        let wanted = old.next_origin_range(cx);
+        let origin_read = wanted.map(|range| Undo::Origin(self.read_origin(cx, range), range));
         let write = self.io.writes.get_mut(&seq).expect("the caller has it");
-        if asked.is_some() {
-            (write.undo, write.old) = (asked, old);
+        if origin_read.is_some() {
+            (write.undo, write.old) = (origin_read, old);
             return;
         }
         let parts = old.into_writes();
@@ -204,11 +206,11 @@ impl Group {
 
     /// Continues the undo of a rejected write that was waiting for the origin read `read`, if there is one.
     pub(super) fn undo_origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
-        let asker = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
-            Some(Undo::Origin(asked, range)) if asked == read => Some((*seq, range)),
+        let requester = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
+            Some(Undo::Origin(origin_read, range)) if origin_read == read => Some((*seq, range)),
             _ => None,
         });
-        let Some((seq, range)) = asker else { return };
+        let Some((seq, range)) = requester else { return };
         let write = self.io.writes.get_mut(&seq).expect("it was there");
         let mut old = std::mem::take(&mut write.old);
         write.undo = None;
@@ -216,7 +218,7 @@ impl Group {
             return self.arm_retry(cx);
         };
         old.take_origin(range, blocks);
-        self.put_back(cx, seq, old);
+        self.restore_old_content(cx, seq, old);
     }
 
     /// Records that one restoring write is durable on a quorum. After the last one, fails the original write with
@@ -233,13 +235,13 @@ impl Group {
         let Waiter::Op(op) = write.waiter else {
             panic!("a write of old content is never undone itself");
         };
-        self.give_up_write(cx, seq, op);
+        self.abandon_write(cx, seq, op);
     }
 
     /// Handles the retry timer: resends rejected writes, and retries reads, copies and deferred operations.
     pub(crate) fn retry(&mut self, cx: &mut Context) {
         for replica in self.replicas.values_mut() {
-            replica.told_full = false;
+            replica.full_logged = false;
         }
         let mut again = false;
         for write in self.io.writes.values_mut() {
@@ -247,8 +249,8 @@ impl Group {
                 continue;
             }
             if write.pending.is_empty() {
-                write.owed = write.owed.or(write.refused);
-                write.refused = Mask::NONE;
+                write.unsent = write.unsent.or(write.refused);
+                write.refused = SlotMask::NONE;
             } else {
                 // Wait for the other members, which may reject it too. Resending earlier could prevent ever learning
                 // that all of them reject it.
@@ -270,10 +272,10 @@ impl Group {
             .set_if_earlier(Timer::Group(self.index), cx.now + cx.limits.retry_pause);
     }
 
-    pub(super) fn tell_full(&mut self, cx: &mut Context, slot: Slot) {
+    pub(super) fn log_full(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &mut self.replicas[slot];
-        if !replica.told_full {
-            replica.told_full = true;
+        if !replica.full_logged {
+            replica.full_logged = true;
             let device = cx.members[replica.member].device;
             let group = self.index;
             cx.notice(Notice::Full { group, device });

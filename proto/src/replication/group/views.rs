@@ -48,7 +48,7 @@ impl Group {
             return None;
         }
         let table = &cx.views.table;
-        if replica.whole < table.last_cut() {
+        if replica.synced_through < table.last_cut() {
             let writes = self.io.writes.values();
             let open = writes.filter(|write| !write.acknowledged || write.pending.contains(slot));
             let copied = replica.jobs.values().map(|job| job.layer);
@@ -62,25 +62,25 @@ impl Group {
                 .expect("only views are written")
                 .cut;
             let cuts = table.views().iter().map(|view| view.cut).filter(|cut| *cut < lacking);
-            replica.whole = cuts.fold(replica.whole, Version::max);
+            replica.synced_through = cuts.fold(replica.synced_through, Version::max);
         }
-        Some(replica.whole).filter(|whole| *whole > Version::ZERO)
+        Some(replica.synced_through).filter(|synced_through| *synced_through > Version::ZERO)
     }
 
     /// Returns true if every in-sync member has durably stored the view table and a mark covering the last cut, and has
     /// removed all pages of deleted views.
-    pub(crate) fn is_told(&self, cx: &Context) -> bool {
+    pub(crate) fn has_applied_views(&self, cx: &Context) -> bool {
         self.in_sync.iter().all(|slot| {
-            let viewing = &cx.members[self.member_at(slot)].viewing;
+            let viewing = &cx.members[self.member_at(slot)].view_sync;
             let mark = viewing.marks.iter().find(|(group, _)| *group == self.index);
-            viewing.is_tidy() && mark.map_or(Version::ZERO, |(_, mark)| *mark) >= cx.views.table.last_cut()
+            viewing.is_cleaned_up() && mark.map_or(Version::ZERO, |(_, mark)| *mark) >= cx.views.table.last_cut()
         })
     }
 
     /// Returns true if every member has removed all pages of deleted views, and no device is about to become a member
     /// (rule V15).
-    pub(crate) fn is_tidy(&self, cx: &Context) -> bool {
-        let is_tidy = |slot| cx.members[self.member_at(slot)].viewing.is_tidy();
+    pub(crate) fn is_cleaned_up(&self, cx: &Context) -> bool {
+        let is_tidy = |slot| cx.members[self.member_at(slot)].view_sync.is_cleaned_up();
         self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
     }
 
@@ -101,7 +101,7 @@ impl Group {
             }
             replica.dirty.move_layers(heir);
             replica.damaged.keep_views(&table);
-            replica.surveyed = None;
+            replica.holes_scanned = None;
             if let Some(compare) = &mut replica.compare {
                 compare.repeat_chunk(self.next_job, replica.compared);
                 self.next_job += 1;

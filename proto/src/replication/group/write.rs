@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 
-use super::content::{Answers, OldContent};
+use super::content::{MergedReads, OldContent};
 use super::undo::Undo;
-use super::{Ask, Group, Mask, Role, Slot};
-use crate::collections::Numbered;
+use super::{Group, GroupQuery, Role, Slot, SlotMask};
+use crate::collections::SeqMap;
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
 use crate::message::{Message, Write, WriteData};
@@ -40,32 +40,32 @@ pub(super) struct WriteState {
     pub(super) message: Option<Write>,
     pub(super) acknowledged: bool,
     /// Members to which the write was sent on the current connection and that have not responded.
-    pub(super) pending: Mask,
+    pub(super) pending: SlotMask,
     /// Members to which the write must still be sent, or resent because their connection closed.
-    pub(super) owed: Mask,
-    pub(super) durable: Mask,
+    pub(super) unsent: SlotMask,
+    pub(super) durable: SlotMask,
     /// Members that rejected the write for lack of space.
-    pub(super) refused: Mask,
+    pub(super) refused: SlotMask,
     /// Members to which the write was sent on a connection that has since closed. They may have it, or may still apply
     /// it.
-    pub(super) doubtful: Mask,
+    pub(super) doubtful: SlotMask,
     /// True if a member that may have the write has left the group. If it rejoins, it may be the only one with this
     /// content.
     pub(super) left_with: bool,
     pub(super) undo: Option<Undo>,
     /// While undoing this write: the old content, collected from members' read responses.
-    pub(super) answers: Answers,
+    pub(super) merged: MergedReads,
     /// While undoing this write: the old content, held while part of it is read from the clone's origin.
     pub(super) old: OldContent,
 }
 
 impl WriteState {
     /// Returns the members that may not have this write yet.
-    pub(super) fn awaited(&self) -> Mask {
+    pub(super) fn awaited(&self) -> SlotMask {
         if self.acknowledged {
             self.pending
         } else {
-            self.pending.or(self.owed).or(self.refused)
+            self.pending.or(self.unsent).or(self.refused)
         }
     }
 
@@ -92,7 +92,7 @@ impl Group {
             "a write to {range} was submitted while another one to it was in flight"
         );
         if self.next_seq > cx.limits.writes_max {
-            return cx.done(op, Err(OpError::UsedUp));
+            return cx.done(op, Err(OpError::SeqExhausted));
         }
         self.start_write(cx, Waiter::Op(op), cx.head(), range, data);
     }
@@ -136,7 +136,7 @@ impl Group {
             version: Version::new(generation, number),
             stable: Version::ZERO,
             data,
-            puts_back: matches!(waiter, Waiter::Undo(_)),
+            is_undo: matches!(waiter, Waiter::Undo(_)),
         };
         let state = WriteState {
             waiter,
@@ -146,26 +146,26 @@ impl Group {
             began: cx.now,
             message: Some(message),
             acknowledged: false,
-            pending: Mask::NONE,
-            owed: self.writers(),
-            durable: Mask::NONE,
-            refused: Mask::NONE,
-            doubtful: Mask::NONE,
+            pending: SlotMask::NONE,
+            unsent: self.writers(),
+            durable: SlotMask::NONE,
+            refused: SlotMask::NONE,
+            doubtful: SlotMask::NONE,
             left_with: false,
             undo: None,
-            answers: Answers::default(),
+            merged: MergedReads::default(),
             old: OldContent::default(),
         };
         match is_in_head {
             true => self.io.writes.insert(seq, state),
-            false => self.io.writes.insert_between(seq, state),
+            false => self.io.writes.insert_sorted(seq, state),
         }
         self.io.open_writes.push(range);
         self.send_write(cx, seq);
-        self.watch(cx);
+        self.schedule_health_check(cx);
     }
 
-    /// Sends a write to the members in its `owed` set. A member that is behind gets it only if the others can't form a
+    /// Sends a write to the members in its `unsent` set. A member that is behind gets it only if the others can't form a
     /// quorum.
     pub(super) fn send_write(&mut self, cx: &mut Context, seq: u64) {
         let Some(write) = self.io.writes.get(&seq) else { return };
@@ -174,11 +174,11 @@ impl Group {
         };
         let joined = self.joined();
         let behind = self.slots(|replica| replica.behind);
-        let mut to = write.owed.and(joined).minus(behind);
+        let mut to = write.unsent.and(joined).minus(behind);
         if !self.is_write_quorum(&cx.settings, to.or(write.pending).or(write.durable).and(self.informed)) {
-            to = write.owed.and(joined);
+            to = write.unsent.and(joined);
         }
-        let first = self.first_takers(cx, write);
+        let first = self.first_recipients(cx, write);
         let to = first.map_or(to, |first| to.and(first));
         if first.is_some() {
             self.arm_retry(cx);
@@ -188,28 +188,28 @@ impl Group {
         }
         // Choose the watermark's recipients on every send: a member that has reconnected may have lost writes since the
         // last one.
-        let (told, stable) = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
+        let (advertised, stable) = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
             Some(last) => (to, Version::new(cx.holder.generation, last)),
-            None if cx.limits.joiner_told_stable() => (to, self.stable),
+            None if cx.limits.joiner_sent_stable() => (to, self.stable),
             None => (to.and(self.stable_members()), self.stable),
         };
         let layer = cx.views.late_head.unwrap_or(write.layer);
         let bytes = write.bytes;
-        for (to, stable) in [(told, stable), (to.minus(told), Version::ZERO)] {
+        for (to, stable) in [(advertised, stable), (to.minus(advertised), Version::ZERO)] {
             if !to.is_empty() {
                 let message = Message::Write(Write {
                     stable,
                     layer,
                     ..message.clone()
                 });
-                self.send(cx, to, Class::Guest, message, Ask::Write { seq, bytes });
+                self.send(cx, to, Class::Guest, message, GroupQuery::Write { seq, bytes });
             }
         }
         let write = self.io.writes.get_mut(&seq).expect("it was there");
-        write.owed = write.owed.minus(to);
+        write.unsent = write.unsent.minus(to);
         write.pending = write.pending.or(to);
         for slot in to.iter() {
-            self.replicas[slot].unanswered += 1;
+            self.replicas[slot].outstanding += 1;
         }
     }
 
@@ -217,7 +217,7 @@ impl Group {
     pub(super) fn send_open_writes(&mut self, cx: &mut Context) {
         let open: Vec<u64> = {
             let writes = self.io.writes.iter();
-            let open = writes.filter(|(_, write)| !write.acknowledged && !write.owed.is_empty());
+            let open = writes.filter(|(_, write)| !write.acknowledged && !write.unsent.is_empty());
             open.map(|(seq, _)| *seq).collect()
         };
         for seq in open {
@@ -227,7 +227,7 @@ impl Group {
 
     /// Handles a member's response that write `seq`, or a newer one, is durable (rule 13).
     pub(super) fn write_durable(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
-        self.write_answered(cx, slot);
+        self.account_write_response(cx, slot);
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
         };
@@ -240,7 +240,7 @@ impl Group {
         let bytes = write.bytes;
         let acknowledged = write.acknowledged;
         // The write may have been withheld from the other members until this recently full one accepted it.
-        if !write.owed.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
+        if !write.unsent.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
             self.send_write(cx, seq);
         }
         if acknowledged {
@@ -248,7 +248,7 @@ impl Group {
             replica.lag_ops -= 1;
             replica.lag_bytes -= bytes;
         }
-        self.has_now(slot, layer, range);
+        self.mark_clean(slot, layer, range);
         let complete = |slot: Slot| self.replicas[slot].is_complete();
         if self.io.reads_wait || !self.writers().iter().all(complete) {
             // Copies or reads may have been waiting for this member.
@@ -260,7 +260,7 @@ impl Group {
     /// Accounts for a member's response to a write, successful or not. If the member was behind and has now nearly
     /// caught up, it gets writes again, including unacknowledged ones: another member needed for their quorum may have
     /// become unresponsive.
-    pub(super) fn write_answered(&mut self, cx: &mut Context, slot: Slot) {
+    pub(super) fn account_write_response(&mut self, cx: &mut Context, slot: Slot) {
         if self.ends_being_behind(cx, slot) {
             self.send_open_writes(cx);
         }
@@ -274,8 +274,8 @@ impl Group {
     fn ends_being_behind(&mut self, cx: &mut Context, slot: Slot) -> bool {
         let resume_at = cx.limits.lag_ops_max / 8;
         let replica = &mut self.replicas[slot];
-        replica.unanswered -= 1;
-        let resumes = replica.behind && replica.unanswered <= resume_at;
+        replica.outstanding -= 1;
+        let resumes = replica.behind && replica.outstanding <= resume_at;
         if resumes {
             replica.behind = false;
             self.touch(cx);
@@ -300,9 +300,9 @@ impl Group {
             let replica = &mut self.replicas[slot];
             replica.lag_ops -= 1;
             replica.lag_bytes -= bytes;
-            self.miss(slot, layer, range);
+            self.mark_dirty(slot, layer, range);
         } else {
-            write.owed.insert(slot);
+            write.unsent.insert(slot);
             write.doubtful.insert(slot);
         }
         self.touch(cx);
@@ -332,7 +332,7 @@ impl Group {
     }
 
     /// Returns true if a write that is durable on the members in `durable` should be acknowledged (rules 12 and 64).
-    fn is_durable(&self, cx: &Context, durable: Mask) -> bool {
+    fn is_durable(&self, cx: &Context, durable: SlotMask) -> bool {
         if cx.limits.ack_at_one_copy() {
             return !durable.is_empty();
         }
@@ -357,12 +357,12 @@ impl Group {
         write.acknowledged = true;
         write.message = None;
         write.undo = None;
-        let missed = write.owed.or(write.refused);
+        let missed = write.unsent.or(write.refused);
         let pending = write.pending;
         self.close_write(range);
         self.lost.remove(layer, range);
         for slot in missed.iter() {
-            self.miss(slot, layer, range);
+            self.mark_dirty(slot, layer, range);
         }
         for slot in pending.iter() {
             let replica = &mut self.replicas[slot];
@@ -373,7 +373,7 @@ impl Group {
             }
         }
         if !pending.is_empty() {
-            self.watch(cx);
+            self.schedule_health_check(cx);
         }
         cx.note_guest(false, range.count(), began);
         self.end_write(cx, waiter, Ok(()));
@@ -397,21 +397,21 @@ impl Group {
 
     /// Stops sending writes to a member that has too many outstanding. The blocks it misses are copied later (rule 14).
     fn fall_behind(&mut self, cx: &mut Context, slot: Slot) {
-        self.forgo_answers(slot);
+        self.stop_awaiting_writes(slot);
         self.replicas[slot].behind = true;
         self.touch(cx);
-        self.tell_behind(cx, slot);
+        self.log_behind(cx, slot);
     }
 
     /// Stops waiting for a member's responses to acknowledged writes, and marks their blocks as dirty on it.
-    pub(super) fn forgo_answers(&mut self, slot: Slot) {
+    pub(super) fn stop_awaiting_writes(&mut self, slot: Slot) {
         let pending: Vec<(Layer, BlockRange)> = {
             let writes = self.io.writes.values();
             let late = writes.filter(|write| write.acknowledged && write.pending.contains(slot));
             late.map(|write| (write.layer, write.range)).collect()
         };
         for (layer, range) in pending {
-            self.miss(slot, layer, range);
+            self.mark_dirty(slot, layer, range);
         }
         let replica = &self.replicas[slot];
         assert_eq!(
@@ -433,7 +433,7 @@ impl Group {
     /// An unacknowledged write is compared like any other version (rule 71). Otherwise: 1. Write `u` is acknowledged by
     /// members a and c. 2. Write `v` replaces it on a, and is in flight to b. 3. The comparison skips the block, and c
     /// is ejected. 4. The holder dies. The next one reaches only b, which has neither write.
-    pub(super) fn is_tracked(writes: &Numbered<WriteState>, cx: &Context, version: Version, cut: Version) -> bool {
+    pub(super) fn is_tracked(writes: &SeqMap<WriteState>, cx: &Context, version: Version, cut: Version) -> bool {
         let is_open = || {
             writes
                 .get(&version.seq().get())
@@ -443,11 +443,11 @@ impl Group {
     }
 
     /// Logs, once, that an in-sync member has fallen behind.
-    pub(super) fn tell_behind(&mut self, cx: &mut Context, slot: Slot) {
+    pub(super) fn log_behind(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &mut self.replicas[slot];
-        let told = replica.told_behind || replica.role != Role::InSync;
-        if self.phase.is_serving() && !told {
-            replica.told_behind = true;
+        let advertised = replica.behind_logged || replica.role != Role::InSync;
+        if self.phase.is_serving() && !advertised {
+            replica.behind_logged = true;
             let group = self.index;
             let device = cx.members[replica.member].device;
             cx.notice(Notice::Behind { group, device });

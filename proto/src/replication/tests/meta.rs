@@ -2,7 +2,9 @@
 
 use crate::ids::*;
 use crate::quorum::Quorums;
-use crate::replication::{Amendment, ChangeOutcome, ConfigChange, GroupConfig, Lineage, MetaQuery, MetaTold, Move};
+use crate::replication::{
+    Amendment, ChangeOutcome, ConfigChange, GroupConfig, Lineage, MetaQuery, MetaQueryResult, Move,
+};
 
 pub(super) struct Meta {
     pub(super) generation: Generation,
@@ -41,19 +43,21 @@ impl Meta {
         self.generation
     }
 
-    pub(super) fn answer(&mut self, generation: Generation, ask: &MetaQuery) -> MetaTold {
+    pub(super) fn answer(&mut self, generation: Generation, ask: &MetaQuery) -> MetaQueryResult {
         if let MetaQuery::Amend(amendment) = ask
             && generation == self.generation
         {
             self.amend(amendment);
         }
         match ask {
-            MetaQuery::Look | MetaQuery::Amend(_) => MetaTold::Looked {
+            MetaQuery::GetConfigs | MetaQuery::Amend(_) => MetaQueryResult::Configs {
                 generation: self.generation,
                 groups: self.configs.clone(),
             },
-            MetaQuery::Change(_) if generation != self.generation => MetaTold::Superseded(self.generation),
-            MetaQuery::Change(changes) => MetaTold::Changed(changes.iter().map(|change| self.change(change)).collect()),
+            MetaQuery::Change(_) if generation != self.generation => MetaQueryResult::Superseded(self.generation),
+            MetaQuery::Change(changes) => {
+                MetaQueryResult::Changed(changes.iter().map(|change| self.change(change)).collect())
+            }
         }
     }
 
@@ -87,7 +91,7 @@ impl Meta {
                 true => ChangeOutcome::Committed(now.clone()),
                 false => ChangeOutcome::Refused {
                     config: now.clone(),
-                    words: "another epoch".to_string(),
+                    reason: "another epoch".to_string(),
                 },
             };
         }

@@ -50,7 +50,7 @@ fn usual() -> ReplicationLimits {
         eject_after: Duration::from_millis(800),
         eject_inexact_after: Duration::from_millis(300),
         source_timeout: Duration::from_millis(400),
-        well_after: Duration::from_millis(200),
+        healthy_after: Duration::from_millis(200),
         rejoin_min: Duration::from_millis(200),
         rejoin_max: Duration::from_secs(2),
         fetch_pause: Duration::from_millis(500),
@@ -64,8 +64,8 @@ fn all_members(limits: ReplicationLimits) -> ReplicationLimits {
     let long = Duration::from_secs(1_000_000);
     ReplicationLimits {
         refused_timeout: long,
-        silent_timeout_min: long,
-        silent_timeout_max: long,
+        unresponsive_timeout_min: long,
+        unresponsive_timeout_max: long,
         seal_timeout: long,
         ..limits
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::block::{Apply, BlockState, Content, Cursor, Run};
+use crate::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use crate::buffer::BlockBuf;
 use crate::checksum::range_checksums;
 use crate::ids::*;
@@ -167,7 +167,7 @@ impl Device {
     fn fits_table(&self, message: &Message) -> bool {
         let number = self.stamp.unwrap_or_default().number;
         let has = |blocks, view| {
-            blocks == Blocks::Born(number) || (blocks == Blocks::Shown && self.table.view(view).is_some())
+            blocks == Blocks::Born(number) || (blocks == Blocks::Visible && self.table.view(view).is_some())
         };
         match message {
             Message::Views(views) => Some(views.stamp()) >= self.stamp,
@@ -189,7 +189,7 @@ impl Device {
             self.blocks
                 .extend(self.table.view_of_layer(layer).map(|view| ((chunk, view, block), held)));
         }
-        self.whole.extend(views.whole.iter().copied());
+        self.whole.extend(views.synced_through.iter().copied());
         Message::Viewed(Viewed {
             holder: views.holder,
             pages_left: self.is_lazy,
@@ -261,7 +261,7 @@ impl Device {
         !self.full || matches!(held, Some(Content::Data(_) | Content::Damaged))
     }
 
-    fn put(&mut self, key: (ChunkIndex, Layer, u32), state: BlockState, bytes: Bytes, apply: Apply) {
+    fn put(&mut self, key: (ChunkIndex, Layer, u32), state: BlockState, bytes: Bytes, apply: ApplyMode) {
         let held = self.blocks.get(&key).map_or(BlockState::ABSENT, |held| held.state);
         if apply.copies(&held, &state) {
             self.blocks.insert(key, Held { state, bytes });
@@ -276,7 +276,7 @@ impl Device {
         assert!(self.groups.contains(&write.group), "a write came before the join");
         let keys = (write.range.start()..write.range.end()).map(|block| (write.range.chunk(), write.layer, block));
         let keys: Vec<_> = keys.collect();
-        if matches!(write.data, WriteData::Data { .. }) && !write.puts_back {
+        if matches!(write.data, WriteData::Data { .. }) && !write.is_undo {
             let newer = |key| {
                 self.blocks
                     .get(key)
@@ -296,7 +296,7 @@ impl Device {
                 WriteData::Discard => (Content::Absent, Bytes::new()),
             };
             let version = write.version;
-            self.put(key, BlockState { content, version }, bytes, Apply::IfNewer);
+            self.put(key, BlockState { content, version }, bytes, ApplyMode::IfNewer);
         }
         self.commit += 1;
         Ok(())
@@ -343,7 +343,7 @@ impl Device {
         let mut bytes = Vec::new();
         for block in read.range.start()..read.range.end() {
             let held = match read.blocks {
-                Blocks::Shown => self.shown(read.layer, read.range.chunk(), block),
+                Blocks::Visible => self.shown(read.layer, read.range.chunk(), block),
                 Blocks::Born(_) => self.blocks.get(&(read.range.chunk(), read.layer, block)),
             };
             blocks.push(held.map_or(BlockState::ABSENT, |held| held.state));
@@ -352,11 +352,11 @@ impl Device {
                     .map(|held| held.bytes.clone()),
             );
         }
-        Message::ReadAnswer(ReadAnswer {
+        Message::ReadAnswer(ReadResponse {
             commit: CommitSeq(self.commit),
             blocks,
             bytes,
-            ..ReadAnswer::default()
+            ..ReadResponse::default()
         })
     }
 
@@ -380,7 +380,7 @@ impl Device {
         let shown: BTreeMap<_, _>;
         let blocks = match collect.blocks {
             Blocks::Born(_) => &self.blocks,
-            Blocks::Shown => {
+            Blocks::Visible => {
                 let show =
                     |&(chunk, _, block): &_| Some(((chunk, from.1, block), self.shown(from.1, chunk, block)?.clone()));
                 shown = self.blocks.keys().filter_map(show).collect();

@@ -155,7 +155,7 @@ fn copies_keep_the_pace_that_they_are_given_and_a_pause_stops_them() {
         (8..=12).contains(&took.as_secs()),
         "20 blocks at 2 a second took {took:?}"
     );
-    world.pace(0, Pace::Free);
+    world.pace(0, Pace::Unlimited);
     let began = world.now;
     world.run_until("all is copied", |world| world.is_complete(0));
     assert!(world.now.saturating_since(began) < Duration::from_secs(5));

@@ -102,7 +102,7 @@ fn a_member_that_lacks_an_inherited_block_is_neither_read_nor_whole(limits: Repl
     world.read_snapshots();
     world.history.check().unwrap();
     assert!(!world.is_told());
-    world.pace(0, Pace::Free);
+    world.pace(0, Pace::Unlimited);
     world.run_until("told", World::is_told);
 }
 
@@ -114,7 +114,7 @@ fn acknowledgements_wait_until_all_volumes_have_closed(limits: ReplicationLimits
         assert_eq!((world.reply(), world.is_idle(0)), (Some(Reply::Closed), false));
         world.pass(if is_in_time { HOLD / 2 } else { HOLD });
         assert_eq!(world.is_idle(0), !is_in_time);
-        world.task(Step::GoOn);
+        world.task(Step::Resume);
         assert!(world.is_idle(0));
         assert_eq!(world.commit().is_some(), is_in_time);
     }
@@ -135,7 +135,7 @@ fn the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint(limits: Replic
     snapshot(&mut world);
     write(&mut world, 2);
     world.devices[2].full = true;
-    world.pace(0, Pace::Free);
+    world.pace(0, Pace::Unlimited);
     wait(&mut world, 1000);
     assert!(world.meta.lineage.origin_size.is_some(), "one member has no room");
     (world.devices[2].full, world.devices[1].is_lazy) = (false, true);
@@ -206,7 +206,7 @@ fn an_attempt_without_a_quorum_is_given_up_and_its_writes_go_on() {
     world.run_until("given up", |world| world.reply().is_some());
     assert_eq!(
         world.reply(),
-        Some(Reply::GivenUp {
+        Some(Reply::Aborted {
             group: Some(GroupIndex(0))
         })
     );
@@ -228,7 +228,7 @@ fn the_attempt_of_a_dead_holder_ends_even_if_meta_has_forgotten_it() {
         world.task(Step::Close { hold: None });
         assert_eq!(
             world.reply(),
-            Some(Reply::GivenUp { group: None }),
+            Some(Reply::Aborted { group: None }),
             "the number is used"
         );
     }
@@ -296,7 +296,7 @@ fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
     write(&mut world, 0);
     world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
     world.connect(0, 0);
-    let has_zero = |views: &Views| views.whole.iter().any(|(_, mark)| *mark == Version::ZERO);
+    let has_zero = |views: &Views| views.synced_through.iter().any(|(_, mark)| *mark == Version::ZERO);
     let [late] = world.catch(
         0,
         [0],
@@ -357,7 +357,7 @@ fn a_late_answer_does_not_vouch_for_a_later_write_that_is_not_awaited_any_more()
     assert!(world.deliver_to(0, 0));
     while world.deliver_back(0, 0) {}
     world.disconnect(0, 0);
-    world.pace(0, Pace::Free);
+    world.pace(0, Pace::Unlimited);
     world.heal();
     assert_eq!(values(&world, Layer(0), 1), [Some(4); 3]);
 }

@@ -531,7 +531,7 @@ fn a_chunk_discarded_while_a_member_was_away_is_caught_up_with_as_one_hole() {
         world.submit(0, range(0, 4), true);
         world.run_until("written", |world| world.is_idle(0));
         world.disconnect(0, 2);
-        world.discard(0, BlockRange::whole(ChunkIndex(0)));
+        world.discard(0, BlockRange::full_chunk(ChunkIndex(0)));
         world.run_until("discarded", |world| world.is_idle(0));
         world.submit(0, range(700, 2), true);
         world.run_until("written", |world| world.is_idle(0));
@@ -548,7 +548,7 @@ fn members_that_differ_by_a_discarded_chunk_are_repaired_by_one_hole_before_they
         world.submit(0, range(0, 4), true);
         world.run_until("written", |world| world.is_idle(0));
         world.disconnect(0, 2);
-        world.discard(0, BlockRange::whole(ChunkIndex(0)));
+        world.discard(0, BlockRange::full_chunk(ChunkIndex(0)));
         world.run_until("discarded", |world| world.is_idle(0));
         assert!(world.release(0));
         let h = world.attach();
@@ -568,7 +568,7 @@ fn a_discard_of_a_chunk_that_nobody_was_told_of_gives_way_as_a_hole_when_its_mem
         world.run_until("written", |world| world.is_idle(0));
         world.disconnect(0, 0);
         world.disconnect(0, 1);
-        world.discard(0, BlockRange::whole(ChunkIndex(0)));
+        world.discard(0, BlockRange::full_chunk(ChunkIndex(0)));
         while world.deliver_any() {}
         assert_eq!(world.devices[2].blocks.len(), 16384, "it has the discard alone");
         world.crash(2);

@@ -214,7 +214,7 @@ impl World {
                 Action::Released => self.holders[h].released = true,
                 Action::Meta(ask) => assert!(self.holders[h].ask.replace(ask).is_none(), "one question at a time"),
                 Action::Renew => self.renewals += 1,
-                Action::Answer(answer) => self.leader.answers.push(answer),
+                Action::TaskResponse(answer) => self.leader.answers.push(answer),
                 Action::ReadOrigin { read, range } => self.read_origin(h, read, range),
                 Action::Devices | Action::Copying => {}
             }
@@ -272,7 +272,7 @@ impl World {
                 self.history.write_undone(value);
                 "no space"
             }
-            (Err(OpError::UsedUp), Some(value)) => {
+            (Err(OpError::SeqExhausted), Some(value)) => {
                 self.history.write_undone(value);
                 "used up"
             }
@@ -487,7 +487,7 @@ impl World {
             config.epoch.0 += 1;
         }
         for h in 0..self.holders.len() {
-            self.tell(h, Event::Look);
+            self.tell(h, Event::ConfigsChanged);
         }
     }
 
@@ -505,7 +505,7 @@ impl World {
         }
         self.devices[d] = spare;
         for h in 0..self.holders.len() {
-            self.tell(h, Event::Look);
+            self.tell(h, Event::ConfigsChanged);
         }
     }
 
@@ -547,7 +547,7 @@ impl World {
             }
             self.tell(
                 h,
-                Event::Answer {
+                Event::Response {
                     device,
                     request,
                     grant,
@@ -586,20 +586,20 @@ impl World {
         self.check_durable();
         let generation = self.holders[h].generation;
         let told = match if self.faults.meta { self.random.below(8) } else { 7 } {
-            _ if self.meta.down => MetaTold::Unreachable,
-            0 => MetaTold::Unreachable,
+            _ if self.meta.down => MetaQueryResult::Unreachable,
+            0 => MetaQueryResult::Unreachable,
             1 => {
                 self.meta.answer(generation, &ask);
-                MetaTold::Unreachable
+                MetaQueryResult::Unreachable
             }
             2 => {
                 self.ghosts.push((generation, ask));
-                MetaTold::Unreachable
+                MetaQueryResult::Unreachable
             }
             _ => self.meta.answer(generation, &ask),
         };
         self.check_durable();
-        if matches!(told, MetaTold::Looked { .. }) && generation == self.meta.generation {
+        if matches!(told, MetaQueryResult::Configs { .. }) && generation == self.meta.generation {
             self.tell(h, Event::Lineage(ClusterIncarnation(0), self.meta.lineage.clone()));
         }
         self.tell(h, Event::Meta(told));

@@ -19,7 +19,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_proto::disk::{DiskDone, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskOp};
 use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
@@ -31,15 +31,15 @@ pub(crate) use self::ring::replace_file;
 pub use self::setting::{EngineChoice, EngineError, IoEngine, IoEngineSetting, IoUringUnavailable};
 use self::sync_queue::{Submission, SyncQueue};
 use self::threads::Threads;
-use super::connection::Target;
+use super::connection::ReceiveTarget;
 use crate::host::ConnId;
 
 /// The result of one submitted operation.
 pub(super) enum Completion {
     /// A read, write or flush of the device.
-    Disk(DiskDone),
+    Disk(DiskCompletion),
     /// A receive: the buffer, and the number of bytes that arrived. Zero means the end of the stream.
-    Received(ConnId, Target, io::Result<usize>),
+    Received(ConnId, ReceiveTarget, io::Result<usize>),
     /// A send: the number of bytes that the socket took, which may be fewer than were submitted.
     Sent(ConnId, io::Result<usize>),
     /// Another thread has signalled the eventfd of [`Engine::wait_for`].
@@ -146,7 +146,7 @@ impl Engine {
     }
 
     /// Submits a receive into `target`, which must have room.
-    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, target: Target) {
+    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, target: ReceiveTarget) {
         dispatch!(&mut self.backend, receive(conn, socket, target));
     }
 
@@ -181,9 +181,9 @@ impl Engine {
         if !window.is_zero() {
             dispatch!(&mut self.backend, submit())?;
         }
-        let now = busy_poll.look(began, window, || dispatch!(&mut self.backend, has_completions()))?;
+        let now = busy_poll.poll(began, window, || dispatch!(&mut self.backend, has_completions()))?;
         self.submit_and_wait(timeout.saturating_sub(now.saturating_since(began)))?;
-        busy_poll.waited(clock::now().saturating_since(began));
+        busy_poll.record_wait(clock::now().saturating_since(began));
         Ok(())
     }
 

@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
 use super::{Completion, SystemCalls};
-use crate::driver::connection::Target;
+use crate::driver::connection::ReceiveTarget;
 use crate::driver::limits::{RING_COMPLETIONS, RING_ENTRIES};
 use crate::host::ConnId;
 
@@ -89,7 +89,7 @@ enum InFlight {
     Receive {
         conn: ConnId,
         _socket: Rc<OwnedFd>,
-        reader: Target,
+        reader: ReceiveTarget,
         _vectors: Box<[IoVec; 2]>,
     },
     Send {
@@ -168,7 +168,7 @@ impl Ring {
         let byte = |at: DeviceBlock| at.0 * BLOCK_BYTES as u64;
         match op {
             DiskOp::Read { token, at, blocks } => {
-                let buf = BlockBuf::to_be_filled(blocks as usize);
+                let buf = BlockBuf::for_overwrite(blocks as usize);
                 let at = byte(at);
                 let done = 0;
                 self.start(InFlight::Read {
@@ -209,8 +209,8 @@ impl Ring {
     }
 
     /// Queues a receive from `socket` into the buffers of `reader`.
-    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut reader: Target) {
-        let vectors = Box::new(reader.room().map(IoVec::of_mut));
+    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut reader: ReceiveTarget) {
+        let vectors = Box::new(reader.spare_buffers().map(IoVec::of_mut));
         assert!(vectors[0].len + vectors[1].len > 0, "no room to receive into");
         self.start(InFlight::Receive {
             conn,
@@ -265,7 +265,7 @@ impl Ring {
         }
         self.enters += 1;
         match self.ring.submit() {
-            Err(error) if !is_passing(&error) => Err(error),
+            Err(error) if !is_transient(&error) => Err(error),
             _ => Ok(()),
         }
     }
@@ -293,13 +293,13 @@ impl Ring {
                 // More entries remain than fit in the submission queue, so submit without waiting.
                 match self.ring.submit() {
                     Ok(_) => continue,
-                    Err(error) if is_passing(&error) => return Ok(()),
+                    Err(error) if is_transient(&error) => return Ok(()),
                     Err(error) => return Err(error),
                 }
             }
             return match self.ring.submitter().submit_with_args(1, &args) {
                 Ok(_) => Ok(()),
-                Err(error) if is_passing(&error) => Ok(()),
+                Err(error) if is_transient(&error) => Ok(()),
                 Err(error) => Err(error),
             };
         }
@@ -314,18 +314,18 @@ impl Ring {
                 result if result < 0 => Err(-result),
                 result => Ok(result as usize),
             };
-            if self.goes_on(key, &result) {
+            if self.needs_resubmit(key, &result) {
                 self.submit_entry(key);
                 continue;
             }
             let operation = self.in_flight.remove(key);
-            return Some(ended(operation, result));
+            return Some(into_completion(operation, result));
         }
     }
 
     /// Records the progress of operation `key`, and returns whether it must be resubmitted because it was interrupted
     /// or only partly done.
-    fn goes_on(&mut self, key: usize, result: &Result<usize, i32>) -> bool {
+    fn needs_resubmit(&mut self, key: usize, result: &Result<usize, i32>) -> bool {
         let operation = &mut self.in_flight[key];
         if matches!(result, Err(errno) if matches!(*errno, EINTR | EAGAIN)) {
             return true;
@@ -362,14 +362,14 @@ impl Drop for Ring {
         // Their files can be closed: the kernel holds its own references, and starts nothing more.
         if !self.in_flight.is_empty() {
             tracing::debug!(operations = self.in_flight.len(), "leaving operations in flight");
-            self.in_flight.drain().for_each(InFlight::give_up);
+            self.in_flight.drain().for_each(InFlight::leak_buffers);
         }
     }
 }
 
 impl InFlight {
     /// Leaks the memory that the kernel may still use, and nothing else.
-    fn give_up(self) {
+    fn leak_buffers(self) {
         match self {
             InFlight::Read { buf, .. } => std::mem::forget(buf),
             InFlight::Write { buffers, vectors, .. } => std::mem::forget((buffers, vectors)),
@@ -382,13 +382,13 @@ impl InFlight {
 }
 
 /// Whether an `io_uring_enter` error is transient: a timeout, a signal, or a temporary lack of resources.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ETIME | EINTR | EAGAIN | EBUSY))
 }
 
 /// Removes `count` written bytes from the front of `buffers`.
 fn advance(buffers: &mut Vec<Bytes>, mut count: usize) {
-    let whole = buffers
+    let complete = buffers
         .iter()
         .take_while(|bytes| {
             let fits = bytes.len() <= count;
@@ -398,7 +398,7 @@ fn advance(buffers: &mut Vec<Bytes>, mut count: usize) {
             fits
         })
         .count();
-    buffers.drain(..whole);
+    buffers.drain(..complete);
     if count > 0 {
         let _ = buffers[0].split_to(count);
     }
@@ -449,11 +449,11 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
 /// `RWF_DSYNC`: makes one write behave as if the file were open with `O_DSYNC`.
 const RWF_DSYNC: i32 = 2;
 
-fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
+fn into_completion(operation: InFlight, result: Result<usize, i32>) -> Completion {
     let io_result = |result: Result<usize, i32>| result.map_err(io::Error::from_raw_os_error);
     let disk = |token, result: Result<Bytes, i32>| {
         let result = result.map_err(|errno| DiskError { errno });
-        Completion::Disk(DiskDone { token, result })
+        Completion::Disk(DiskCompletion { token, result })
     };
     match operation {
         InFlight::Read { token, buf, done, .. } => match result {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use rustix::buffer::spare_capacity;
@@ -27,7 +27,7 @@ use slab::Slab;
 
 use super::worker_pool::WorkerPool;
 use super::{Completion, SystemCalls};
-use crate::driver::connection::Target;
+use crate::driver::connection::ReceiveTarget;
 use crate::driver::limits::{EPOLL_EVENTS_MAX, READ_WORKERS_MAX, WRITE_WORKERS_MAX};
 use crate::driver::mailbox::Mailbox;
 use crate::host::ConnId;
@@ -61,7 +61,7 @@ pub(super) struct Threads {
 /// The operations in flight on one socket. At least one is present.
 struct SocketOperations {
     socket: Rc<OwnedFd>,
-    receive: Option<Target>,
+    receive: Option<ReceiveTarget>,
     send: Option<Vec<Bytes>>,
 }
 
@@ -74,7 +74,7 @@ struct DiskJob {
 
 struct DiskResult {
     key: usize,
-    done: DiskDone,
+    done: DiskCompletion,
 }
 
 impl Threads {
@@ -130,9 +130,9 @@ impl Threads {
         });
     }
 
-    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut target: Target) {
+    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut target: ReceiveTarget) {
         assert!(
-            target.room().iter().any(|room| !room.is_empty()),
+            target.spare_buffers().iter().any(|room| !room.is_empty()),
             "no room to receive into"
         );
         let mut operations = self.take_operations(conn, socket);
@@ -288,8 +288,8 @@ fn reset(event: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-fn try_receive(socket: &OwnedFd, target: &mut Target) -> Result<usize, Errno> {
-    let mut slices = target.room().map(IoSliceMut::new);
+fn try_receive(socket: &OwnedFd, target: &mut ReceiveTarget) -> Result<usize, Errno> {
+    let mut slices = target.spare_buffers().map(IoSliceMut::new);
     let mut no_ancillary_data = RecvAncillaryBuffer::default();
     Ok(recvmsg(socket, &mut slices, &mut no_ancillary_data, RecvFlags::DONTWAIT)?.bytes)
 }
@@ -330,13 +330,13 @@ impl DiskJob {
         });
         DiskResult {
             key: self.key,
-            done: DiskDone { token, result },
+            done: DiskCompletion { token, result },
         }
     }
 }
 
 fn read_exact(file: &OwnedFd, offset: u64, blocks: u32) -> Result<Bytes, Errno> {
-    let mut buffer = BlockBuf::to_be_filled(blocks as usize);
+    let mut buffer = BlockBuf::for_overwrite(blocks as usize);
     let mut filled = 0;
     while filled < buffer.len() {
         match retry_on_intr(|| rustix::io::pread(file, &mut buffer[filled..], offset + filled as u64))? {

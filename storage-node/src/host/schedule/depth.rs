@@ -20,23 +20,23 @@ use crate::host::limits::{
 };
 
 /// The adaptive queue depth limit, and the measurements from which it is computed.
-pub(super) struct Depth {
+pub(super) struct DepthLimiter {
     medium: Medium,
     max: usize,
     depth: usize,
     interval_end: Time,
     /// Load of each volume that had a guest request in the store within the last [`GUEST_KEPT`].
-    guests: BTreeMap<VolumeId, Guest>,
+    guests: BTreeMap<VolumeId, GuestLoad>,
     /// Whether a repair request was submitted to the store in the current interval.
     has_copies: bool,
     /// Read and write service times of quiet (lightly loaded) guests.
-    quiet: [ServiceTimes; 2],
+    light: [ServiceTimes; 2],
     /// Read and write service times of loud (heavily loaded) guests.
-    loud: [ServiceTimes; 2],
+    heavy: [ServiceTimes; 2],
 }
 
 #[derive(Default)]
-struct Guest {
+struct GuestLoad {
     /// Total cost of the guest's requests in flight in the store.
     in_store: u64,
     /// Peak total cost of the guest's queued and in-flight requests, in the current and in the previous interval.
@@ -58,17 +58,17 @@ struct ServiceTimes {
     baseline: Option<(Duration, Time)>,
 }
 
-impl Depth {
-    pub(super) fn new(now: Time, medium: Medium, max: usize) -> Depth {
-        Depth {
+impl DepthLimiter {
+    pub(super) fn new(now: Time, medium: Medium, max: usize) -> DepthLimiter {
+        DepthLimiter {
             medium,
             max,
             depth: max,
             interval_end: now + DEPTH_INTERVAL,
             guests: BTreeMap::new(),
             has_copies: false,
-            quiet: Default::default(),
-            loud: Default::default(),
+            light: Default::default(),
+            heavy: Default::default(),
         }
     }
 
@@ -79,15 +79,15 @@ impl Depth {
                 && limited.bytes < self.depth as u64 * DEPTH_BYTES_PER_REQUEST)
     }
 
-    pub(super) fn is_loud(&self, volume: VolumeId) -> bool {
+    pub(super) fn is_heavy(&self, volume: VolumeId) -> bool {
         self.guests
             .get(&volume)
-            .is_some_and(|guest| guest.peak() >= self.medium.loud_cost())
+            .is_some_and(|guest| guest.peak() >= self.medium.heavy_cost())
     }
 
     /// Records a request submitted to the store. `backlog` is the cost of the requests still queued behind it. Returns
     /// whether the request counts against the depth limit.
-    pub(super) fn began(&mut self, now: Time, (volume, class): QueueKey, cost: u64, backlog: u64) -> bool {
+    pub(super) fn record_submit(&mut self, now: Time, (volume, class): QueueKey, cost: u64, backlog: u64) -> bool {
         if class != Class::Guest {
             self.has_copies |= class == Class::Repair;
             return true;
@@ -96,10 +96,10 @@ impl Depth {
         guest.in_store += cost;
         guest.peaks[0] = guest.peaks[0].max(guest.in_store + backlog);
         guest.last_request = now;
-        guest.peak() >= self.medium.loud_cost()
+        guest.peak() >= self.medium.heavy_cost()
     }
 
-    pub(super) fn guest_ended(&mut self, now: Time, permit: &Permit) {
+    pub(super) fn record_guest_done(&mut self, now: Time, permit: &Permit) {
         let guest = self
             .guests
             .get_mut(&permit.key.0)
@@ -107,9 +107,9 @@ impl Depth {
         guest.in_store -= permit.size.cost;
         guest.served += permit.size.cost;
         guest.waited_nanos += now.as_nanos().saturating_sub(permit.since.as_nanos());
-        let times = match guest.peak() >= self.medium.loud_cost() {
-            true => &mut self.loud,
-            false => &mut self.quiet,
+        let times = match guest.peak() >= self.medium.heavy_cost() {
+            true => &mut self.heavy,
+            false => &mut self.light,
         };
         times[usize::from(permit.is_write)].add(now.saturating_since(permit.since));
     }
@@ -122,8 +122,8 @@ impl Depth {
         self.interval_end = now + DEPTH_INTERVAL;
         self.guests
             .retain(|_, guest| guest.in_store > 0 || now < guest.last_request + GUEST_KEPT);
-        let peaks = self.guests.values().map(Guest::peak);
-        let loud = peaks.filter(|peak| *peak >= self.medium.loud_cost());
+        let peaks = self.guests.values().map(GuestLoad::peak);
+        let loud = peaks.filter(|peak| *peak >= self.medium.heavy_cost());
         let loud_count = loud.clone().count();
         let has_copies = std::mem::take(&mut self.has_copies);
         let is_crowded = has_copies || loud_count > 0;
@@ -133,10 +133,10 @@ impl Depth {
 
         let min = self.medium.depth_min().min(self.max);
         let mut suffers = false;
-        for times in &mut self.quiet {
+        for times in &mut self.light {
             suffers |= times.end_interval(now, self.depth <= min || !is_crowded) && helps_quiet;
         }
-        for times in &mut self.loud {
+        for times in &mut self.heavy {
             suffers |= times.end_interval(now, self.depth <= min) && helps_loud;
         }
         self.depth = if self.misses_floor(shares, has_copies) {
@@ -156,11 +156,11 @@ impl Depth {
         }
     }
 
-    fn loud_guests(&self) -> impl Iterator<Item = VolumeId> {
+    fn heavy_guests(&self) -> impl Iterator<Item = VolumeId> {
         let loud = self
             .guests
             .iter()
-            .filter(|(_, guest)| guest.peak() >= self.medium.loud_cost());
+            .filter(|(_, guest)| guest.peak() >= self.medium.heavy_cost());
         loud.map(|(volume, _)| *volume)
     }
 
@@ -172,7 +172,7 @@ impl Depth {
             let floor = u64::from(shares.of(*volume).floor_iops) * self.medium.cost(1);
             guest.served * (1_000_000_000 / interval) < floor
                 && guest.waited_nanos >= interval / 2
-                && (has_copies || self.loud_guests().any(|other| other != *volume))
+                && (has_copies || self.heavy_guests().any(|other| other != *volume))
         })
     }
 
@@ -180,14 +180,14 @@ impl Depth {
     /// scheduler, which needs a low depth.
     fn has_unequal_shares(&self, shares: &Shares) -> bool {
         let mut all = self
-            .loud_guests()
+            .heavy_guests()
             .map(|volume| shares.of(volume))
             .map(|it| (it.floor_iops, it.weight()));
         all.next().is_some_and(|first| all.any(|other| other != first))
     }
 }
 
-impl Guest {
+impl GuestLoad {
     fn peak(&self) -> u64 {
         self.peaks[0].max(self.peaks[1])
     }

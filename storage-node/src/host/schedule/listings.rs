@@ -9,7 +9,7 @@ use cairn_proto::time::Time;
 use crate::host::limits::{DEPTH_INTERVAL, LIST_PAUSE_FACTOR, LIST_PAUSE_MAX};
 
 #[derive(Default)]
-pub(super) struct Listings {
+pub(super) struct ListingThrottle {
     /// Number of listings in flight in the store.
     in_store: usize,
     /// Start time of the current round of listings.
@@ -20,7 +20,7 @@ pub(super) struct Listings {
     guests_until: Time,
 }
 
-impl Listings {
+impl ListingThrottle {
     pub(super) fn allow(&self, now: Time) -> bool {
         match self.in_store {
             _ if now >= self.guests_until => true,
@@ -30,25 +30,25 @@ impl Listings {
     }
 
     /// Returns the time at which the current pause between listings ends, or `None` if there is no pause.
-    pub(super) fn wake(&self, now: Time) -> Option<Time> {
+    pub(super) fn next_wake(&self, now: Time) -> Option<Time> {
         Some(self.pause_ends.min(self.guests_until)).filter(|at| *at > now)
     }
 
-    pub(super) fn began(&mut self, now: Time) {
+    pub(super) fn record_submit(&mut self, now: Time) {
         if self.in_store == 0 {
             self.round_began = now;
         }
         self.in_store += 1;
     }
 
-    pub(super) fn ended(&mut self, now: Time) {
+    pub(super) fn record_completion(&mut self, now: Time) {
         self.in_store -= 1;
         if self.in_store == 0 {
             self.pause_ends = now + (now.saturating_since(self.round_began) * LIST_PAUSE_FACTOR).min(LIST_PAUSE_MAX);
         }
     }
 
-    pub(super) fn guest_ended(&mut self, now: Time) {
+    pub(super) fn record_guest_done(&mut self, now: Time) {
         self.guests_until = now + DEPTH_INTERVAL;
     }
 }

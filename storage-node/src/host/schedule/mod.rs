@@ -1,13 +1,13 @@
 //! The I/O scheduler, which decides which request is submitted to the store next, and when. See "Fairness" in
 //! DESIGN.md.
 //!
-//! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`pace`] and [`listings`]
+//! Fair queueing can only choose among requests that are still waiting here. So [`depth`], [`repair_throttle`] and [`listings`]
 //! hold back requests that would otherwise fill the device ahead of a guest.
 
 mod depth;
 mod listings;
-mod pace;
 mod queue;
+mod repair_throttle;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -17,10 +17,10 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::qos::Share;
 use cairn_proto::time::Time;
-use depth::Depth;
-use listings::Listings;
-use pace::Pace;
-use queue::{Next, Turns};
+use depth::DepthLimiter;
+use listings::ListingThrottle;
+use queue::{DequeuedRequest, RoundRobin};
+use repair_throttle::RepairThrottle;
 use shares::Shares;
 
 use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
@@ -47,7 +47,7 @@ pub(super) struct Size {
     pub(super) cost: u64,
 }
 
-/// Token for a request in flight in the store. It must be returned through [`Scheduler::ended`].
+/// Token for a request in flight in the store. It must be returned through [`Scheduler::complete`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Permit {
     pub(super) key: QueueKey,
@@ -63,8 +63,8 @@ pub(super) struct Permit {
 /// The I/O scheduler of one device. It queues requests by volume and traffic class, and tracks those in flight in the
 /// store.
 ///
-/// The owner calls `push` for each new request, `next` until it returns `None`, and `ended` when the store completes a
-/// request. `wake` returns the time at which `next` must be called again.
+/// The owner calls `push` for each new request, `next` until it returns `None`, and `complete` when the store completes
+/// a request. `next_wake` returns the time at which `next` must be called again.
 ///
 /// Requests within a volume's floor (guaranteed IOPS) go first. Otherwise the classes share the device by start-time
 /// fair queueing, and the volumes of a class take round-robin turns.
@@ -79,16 +79,16 @@ pub(super) struct Scheduler<T> {
     waiting: usize,
     in_store: Size,
     writes_in_store: u64,
-    depth: Depth,
-    pace: Pace,
-    listings: Listings,
+    depth: DepthLimiter,
+    repair_throttle: RepairThrottle,
+    listings: ListingThrottle,
     shares: Shares,
 }
 
 /// The queues and the fair-queueing state of one traffic class.
 struct Lane<T> {
     class: Class,
-    turns: Turns<T>,
+    queues: RoundRobin<T>,
     /// Virtual time charged per unit of cost, inversely proportional to the class's weight.
     stride: u64,
     /// Virtual finish time of the last request of the class.
@@ -102,7 +102,7 @@ impl<T: Job> Scheduler<T> {
         let medium = limits.medium;
         let lane = |(class, share)| Lane {
             class,
-            turns: Turns::new(medium.cost(FRAME_BLOCKS_MAX)),
+            queues: RoundRobin::new(medium.cost(FRAME_BLOCKS_MAX)),
             stride: GUEST_SHARE / share,
             finish: 0,
             limited: Size::default(),
@@ -121,9 +121,9 @@ impl<T: Job> Scheduler<T> {
             waiting: 0,
             in_store: Size::default(),
             writes_in_store: 0,
-            depth: Depth::new(now, medium, limits.store_requests),
-            pace: Pace::new(medium),
-            listings: Listings::default(),
+            depth: DepthLimiter::new(now, medium, limits.store_requests),
+            repair_throttle: RepairThrottle::new(medium),
+            listings: ListingThrottle::default(),
             shares: Shares::default(),
         }
     }
@@ -138,7 +138,7 @@ impl<T: Job> Scheduler<T> {
         if !self.shares.is_empty() {
             let attached = std::collections::BTreeSet::from_iter(attached);
             self.shares.retain(|volume| attached.contains(volume));
-            self.lanes[Class::Guest as usize].turns.forget_resting();
+            self.lanes[Class::Guest as usize].queues.forget_skipping();
         }
     }
 
@@ -155,7 +155,7 @@ impl<T: Job> Scheduler<T> {
 
     /// Whether any queued request satisfies the predicate `which`.
     pub(super) fn any(&self, which: impl Fn(&T) -> bool) -> bool {
-        self.lanes.iter().flat_map(|lane| lane.turns.iter()).any(which)
+        self.lanes.iter().flat_map(|lane| lane.queues.iter()).any(which)
     }
 
     /// Enqueues `item`, a request of `blocks` blocks, for the given volume and class.
@@ -165,7 +165,7 @@ impl<T: Job> Scheduler<T> {
             bytes: item.bytes(),
             cost: self.medium.cost(blocks),
         };
-        self.lanes[class as usize].turns.push(volume, size, item);
+        self.lanes[class as usize].queues.push(volume, size, item);
         self.waiting += 1;
         if !self.shares.is_empty() && class == Class::Guest {
             self.shares.note_waiting(volume);
@@ -176,7 +176,7 @@ impl<T: Job> Scheduler<T> {
     pub(super) fn take(&mut self, keys: impl Fn(QueueKey) -> bool, matches: impl Fn(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for lane in &mut self.lanes {
-            lane.turns
+            lane.queues
                 .take(|volume| keys((volume, lane.class)), &matches, &mut taken);
         }
         self.waiting -= taken.len();
@@ -196,7 +196,7 @@ impl<T: Job> Scheduler<T> {
             return Some(reserved);
         }
         let [_, repair, scrub] = &self.lanes;
-        if repair.turns.is_empty() && scrub.turns.is_empty() {
+        if repair.queues.is_empty() && scrub.queues.is_empty() {
             return self.next_of(Class::Guest as usize, now, &blocked);
         }
         let mut order = [0, 1, 2];
@@ -207,7 +207,7 @@ impl<T: Job> Scheduler<T> {
     /// Dequeues a request that is within its volume's floor (guaranteed IOPS). It bypasses both the round-robin order
     /// and the queue depth limit.
     fn next_reserved(&mut self, now: Time, blocked: &impl Fn(&T) -> bool) -> Option<(T, Permit)> {
-        let turns = &mut self.lanes[Class::Guest as usize].turns;
+        let turns = &mut self.lanes[Class::Guest as usize].queues;
         let volume = self
             .shares
             .due(now, |volume| turns.first(volume).map(|item| !blocked(item)))?;
@@ -222,13 +222,13 @@ impl<T: Job> Scheduler<T> {
 
     fn next_of(&mut self, at: usize, now: Time, blocked: &impl Fn(&T) -> bool) -> Option<(T, Permit)> {
         let lane = &mut self.lanes[at];
-        if lane.turns.is_empty() {
+        if lane.queues.is_empty() {
             return None;
         }
         let has_room = self.depth.has_room(lane.limited);
         let is_open = match lane.class {
             Class::Guest => true,
-            Class::Repair => has_room && self.pace.allows_repair(now, lane.limited),
+            Class::Repair => has_room && self.repair_throttle.allows_repair(now, lane.limited),
             Class::Scrub => has_room,
         };
         if !is_open {
@@ -237,9 +237,9 @@ impl<T: Job> Scheduler<T> {
         let class = lane.class;
         let is_list = |item: &T| class == Class::Repair && item.is_list();
         let pauses = |item: &T| is_list(item) && !self.listings.allow(now);
-        let next = lane.turns.next(
+        let next = lane.queues.next(
             has_room,
-            |volume, item| (has_room || !self.depth.is_loud(volume)) && !pauses(item) && !blocked(item),
+            |volume, item| (has_room || !self.depth.is_heavy(volume)) && !pauses(item) && !blocked(item),
             // Weights apply only to guest I/O: a low weight must not keep a volume degraded for longer.
             |volume, cost| {
                 if class == Class::Guest {
@@ -260,19 +260,19 @@ impl<T: Job> Scheduler<T> {
 
     /// Updates the accounting for a request that is being submitted to the store, and returns its permit.
     #[inline]
-    fn begin(&mut self, now: Time, class: Class, next: &Next<T>) -> Permit {
+    fn begin(&mut self, now: Time, class: Class, next: &DequeuedRequest<T>) -> Permit {
         let key = (next.volume, class);
         let size = next.size;
         let is_write = next.item.is_write();
         let is_list = class == Class::Repair && next.item.is_list();
         if is_list {
-            self.listings.began(now);
+            self.listings.record_submit(now);
         }
         self.waiting -= 1;
         self.in_store += size;
         self.writes_in_store += u64::from(is_write);
-        self.pace.began(class, size.cost, is_write);
-        let is_limited = self.depth.began(now, key, size.cost, next.backlog);
+        self.repair_throttle.record_submit(class, size.cost, is_write);
+        let is_limited = self.depth.record_submit(now, key, size.cost, next.backlog);
         Permit {
             key,
             size,
@@ -284,7 +284,7 @@ impl<T: Job> Scheduler<T> {
     }
 
     /// Updates the accounting for a request that the store has completed.
-    pub(super) fn ended(&mut self, now: Time, permit: Permit) {
+    pub(super) fn complete(&mut self, now: Time, permit: Permit) {
         let class = permit.key.1;
         self.in_store -= permit.size;
         self.writes_in_store -= u64::from(permit.is_write);
@@ -292,19 +292,19 @@ impl<T: Job> Scheduler<T> {
             self.lanes[class as usize].limited -= permit.size;
         }
         if permit.is_list {
-            self.listings.ended(now);
+            self.listings.record_completion(now);
         }
         if class == Class::Guest {
-            self.listings.guest_ended(now);
-            self.pace.guest_ended(now, permit.size.cost);
-            self.depth.guest_ended(now, &permit);
+            self.listings.record_guest_done(now);
+            self.repair_throttle.record_guest_done(now, permit.size.cost);
+            self.depth.record_guest_done(now, &permit);
         }
     }
 
     /// Returns the time at which [`next`](Self::next) may release a throttled request even if no other event occurs.
-    pub(super) fn wake(&self, now: Time) -> Option<Time> {
-        let copies_wait = !self.lanes[Class::Repair as usize].turns.is_empty();
-        let times = [self.pace.wake(now), self.listings.wake(now)];
+    pub(super) fn next_wake(&self, now: Time) -> Option<Time> {
+        let copies_wait = !self.lanes[Class::Repair as usize].queues.is_empty();
+        let times = [self.repair_throttle.held_until(now), self.listings.next_wake(now)];
         times.into_iter().flatten().min().filter(|_| copies_wait)
     }
 }

@@ -12,7 +12,7 @@ use super::Size;
 use crate::host::limits::SPARE_REQUESTS_MAX;
 
 /// A round-robin scheduler with one queue of `T` per volume. Its size is bounded by the connections' in-flight limits.
-pub(super) struct Turns<T> {
+pub(super) struct RoundRobin<T> {
     /// Total charge that a volume may use in one turn.
     quantum: u64,
     queues: BTreeMap<VolumeId, Queue<T>>,
@@ -22,7 +22,7 @@ pub(super) struct Turns<T> {
     round: u64,
     /// Next round of each volume that is skipping rounds and has an empty queue. Without this, a guest at queue depth 1
     /// would never skip a round.
-    resting: BTreeMap<VolumeId, u64>,
+    skipping: BTreeMap<VolumeId, u64>,
     /// Allocation of an emptied queue, kept for reuse. At low load a queue empties after every request.
     spare: VecDeque<(Size, T)>,
 }
@@ -37,7 +37,7 @@ struct Queue<T> {
 }
 
 /// A request dequeued by the round-robin scheduler.
-pub(super) struct Next<T> {
+pub(super) struct DequeuedRequest<T> {
     pub(super) volume: VolumeId,
     pub(super) size: Size,
     /// Total cost of the volume's requests that are still queued.
@@ -45,14 +45,14 @@ pub(super) struct Next<T> {
     pub(super) item: T,
 }
 
-impl<T> Turns<T> {
-    pub(super) fn new(quantum: u64) -> Turns<T> {
-        Turns {
+impl<T> RoundRobin<T> {
+    pub(super) fn new(quantum: u64) -> RoundRobin<T> {
+        RoundRobin {
             quantum,
             queues: BTreeMap::new(),
             order: VecDeque::new(),
             round: 0,
-            resting: BTreeMap::new(),
+            skipping: BTreeMap::new(),
             spare: VecDeque::new(),
         }
     }
@@ -74,14 +74,14 @@ impl<T> Turns<T> {
     }
 
     /// Discards the skipped rounds of volumes with empty queues, so that detached volumes do not accumulate.
-    pub(super) fn forget_resting(&mut self) {
-        self.resting.clear();
+    pub(super) fn forget_skipping(&mut self) {
+        self.skipping.clear();
     }
 
     pub(super) fn push(&mut self, volume: VolumeId, size: Size, item: T) {
         let queue = self.queues.entry(volume).or_insert_with(|| {
-            let round = self.resting.remove(&volume).unwrap_or(0).max(self.round + 1);
-            line_up(&mut self.order, round, volume);
+            let round = self.skipping.remove(&volume).unwrap_or(0).max(self.round + 1);
+            insert_turn(&mut self.order, round, volume);
             Queue {
                 items: std::mem::take(&mut self.spare),
                 backlog: 0,
@@ -101,7 +101,7 @@ impl<T> Turns<T> {
         in_turn: bool,
         may_go: impl Fn(VolumeId, &T) -> bool,
         charge: impl Fn(VolumeId, u64) -> u64,
-    ) -> Option<Next<T>> {
+    ) -> Option<DequeuedRequest<T>> {
         let at = self
             .order
             .iter()
@@ -113,13 +113,13 @@ impl<T> Turns<T> {
     }
 
     /// Dequeues the first request of `volume` out of turn, without charging for it.
-    pub(super) fn next_of(&mut self, volume: VolumeId) -> Option<Next<T>> {
+    pub(super) fn next_of(&mut self, volume: VolumeId) -> Option<DequeuedRequest<T>> {
         let at = self.order.iter().position(|(_, other)| *other == volume)?;
         Some(self.pop(at, |_, _| 0))
     }
 
     #[inline]
-    fn pop(&mut self, at: usize, charge: impl Fn(VolumeId, u64) -> u64) -> Next<T> {
+    fn pop(&mut self, at: usize, charge: impl Fn(VolumeId, u64) -> u64) -> DequeuedRequest<T> {
         let (mut round, volume) = self.order[at];
         let queue = self.queues.get_mut(&volume).expect("a volume with a turn has a queue");
         let (size, item) = queue.items.pop_front().expect("a queue is never empty");
@@ -138,13 +138,13 @@ impl<T> Turns<T> {
             self.queues.remove(&volume);
             self.order.remove(at);
             if round > self.round + 1 {
-                self.resting.insert(volume, round);
+                self.skipping.insert(volume, round);
             }
         } else if ends_turn {
             self.order.remove(at);
-            line_up(&mut self.order, round, volume);
+            insert_turn(&mut self.order, round, volume);
         }
-        Next {
+        DequeuedRequest {
             volume,
             size,
             backlog,
@@ -176,7 +176,7 @@ impl<T> Turns<T> {
 
 /// Inserts `volume` into `order` as the last turn of `round`.
 #[inline]
-fn line_up(order: &mut VecDeque<(u64, VolumeId)>, round: u64, volume: VolumeId) {
+fn insert_turn(order: &mut VecDeque<(u64, VolumeId)>, round: u64, volume: VolumeId) {
     match order.back() {
         Some((last, _)) if *last > round => order.insert(order.partition_point(|it| it.0 <= round), (round, volume)),
         _ => order.push_back((round, volume)),

@@ -134,12 +134,12 @@ impl Rig {
         let times = [
             self.commit.as_ref().map(|(end, _)| *end),
             self.on_the_way.front().map(|write| write.sent),
-            self.scheduler.wake(self.now),
+            self.scheduler.next_wake(self.now),
         ];
         let now = times.into_iter().flatten().min().expect("the scheduler is not stuck");
         self.now = now;
         for (write, permit) in self.commit.take_if(|(end, _)| *end == now).unwrap_or_default().1 {
-            self.scheduler.ended(now, permit);
+            self.scheduler.complete(now, permit);
             let sender = &mut self.senders[write.sender];
             sender.served += permit.size.cost;
             sender.longest = sender.longest.max(now.saturating_since(write.sent));

@@ -19,7 +19,7 @@ const REFUSED: Option<FailureKind> = Some(FailureKind::Unauthorized);
 /// A connection over TLS, and the answer to its hello. The hello may show the capability of generation 1.
 fn greet(world: &mut World, key: Fingerprint, is_node: bool, shows: bool) -> (ConnId, Option<FailureKind>) {
     let address = [10, 0, 0, 1].into();
-    let conn = world.connect_as(Some(Remote { address, key, is_node }));
+    let conn = world.connect_as(Some(RemotePeer { address, key, is_node }));
     let capability = shows.then(|| capability(1).into());
     (
         conn,

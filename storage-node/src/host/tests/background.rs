@@ -7,11 +7,11 @@ use cairn_proto::ids::{ChunkIndex, Layer, Version};
 use cairn_proto::message::WriteData;
 use cairn_proto::time::Time;
 
-use super::super::background::{Background, Chore};
+use super::super::background::{BackgroundScheduler, BackgroundTask};
 use super::support::*;
 use crate::host::limits::*;
 use crate::host::*;
-use crate::store::api::{DamagedBlock, ScrubCursor, ScrubState, StoreReply, StoreRequest, Ticket, Why};
+use crate::store::api::{DamageCause, DamagedBlock, ScrubCursor, ScrubState, StoreReply, StoreRequest, Ticket};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const RATE: u64 = 16 << 20;
@@ -144,18 +144,18 @@ fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not()
             scrub_interval: Duration::from_secs(interval_s),
             ..background(highest, 0)
         };
-        let mut background = Background::new(Time::ZERO, config, ScrubState::default());
-        let first = background.wake().expect("a pass begins");
+        let mut background = BackgroundScheduler::new(Time::ZERO, config, ScrubState::default());
+        let first = background.next_wake().expect("a pass begins");
         let mut done = 0;
         let mut now = first;
         let mut was_overdue = false;
         loop {
-            now = now.max(background.wake().expect("the pass goes on"));
+            now = now.max(background.next_wake().expect("the pass goes on"));
             was_overdue |= background.status(now).is_overdue;
             let (chore, _) = background.poll(now, true).expect("it is due");
-            done += 256 * u64::from(chore == Chore::Scrub);
+            done += 256 * u64::from(chore == BackgroundTask::Scrub);
             let next = (done < data_blocks).then(|| cursor(done));
-            background.replied(now, chore, scrubbed(256, next), data_blocks);
+            background.handle_reply(now, chore, scrubbed(256, next), data_blocks);
             if next.is_none() {
                 assert!(!background.status(now).is_overdue);
                 return ((now - first).as_secs(), was_overdue);
@@ -426,7 +426,7 @@ fn damage_is_listed_and_counted() {
         chunk: ChunkIndex(1),
         block: 5,
         version: Version::from_bits(9),
-        why: Why::Mismatch,
+        cause: DamageCause::Mismatch,
     };
     let reply = StoreReply::Scrubbed {
         checked: 256,

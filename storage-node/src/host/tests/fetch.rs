@@ -34,7 +34,7 @@ pub(super) fn fetch_of(generation: u32, start: u32) -> Fetch {
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(start, 2),
-        why: CopySource::Resync,
+        source: CopySource::Resync,
         from: card(&KEY, OTHER),
         recovered: CommitSeq(40),
         commit: CommitSeq(50),
@@ -52,18 +52,18 @@ fn version(generation: u32, seq: u64) -> Version {
 }
 
 /// What the other device answers of blocks 4 and 5: data, and a hole.
-fn answer_of() -> ReadAnswer {
+fn answer_of() -> ReadResponse {
     let bytes = BlockBuf::copied_from(&[7; BLOCK_BYTES]).freeze();
     let checksum = range_checksums(VOLUME, range(4, 1), &bytes)[0];
     let state = |content| BlockState {
         content,
         version: version(1, 3),
     };
-    ReadAnswer {
+    ReadResponse {
         commit: CommitSeq(60),
         blocks: vec![state(Content::Data(checksum)), state(Content::Zero)],
         bytes: vec![bytes],
-        ..ReadAnswer::default()
+        ..ReadResponse::default()
     }
 }
 
@@ -148,7 +148,7 @@ fn what_another_device_has_is_read_there_and_written_here_as_a_copy() {
         panic!("{asked:?}");
     };
     assert_eq!((*at, blocks.len(), &bytes[..]), (range(4, 2), 2, &[7; BLOCK_BYTES][..]));
-    assert_eq!(*apply, cairn_proto::block::Apply::Resync(holder(1).generation));
+    assert_eq!(*apply, cairn_proto::block::ApplyMode::Resync(holder(1).generation));
     assert_eq!(world.answer(conn), None, "it is not durable");
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Durable(_), true))));
@@ -163,7 +163,7 @@ fn what_another_device_has_is_read_there_and_written_here_as_a_copy() {
 
 #[test]
 fn an_answer_that_can_not_be_copied_is_not_and_the_holder_is_told() {
-    type Spoil = fn(&mut ReadAnswer);
+    type Spoil = fn(&mut ReadResponse);
     let spoil: [(&str, Spoil); 5] = [
         ("damaged", |answer| {
             answer.blocks[1].content = Content::Damaged;
@@ -265,7 +265,7 @@ fn a_device_that_can_not_be_reached_or_is_another_one_is_named_to_the_holder() {
     let conn = world.take(1);
     world.send(conn, fetch(1));
     let peer = world.last_reached();
-    world.event(HostEvent::PeerEnded { peer });
+    world.event(HostEvent::PeerDisconnected { peer });
     assert_eq!(world.failure(conn), Some(FailureKind::PeerUnreachable));
     world.send(conn, fetch(1));
     world.pass(2000);
@@ -377,10 +377,10 @@ fn reads_connections_and_bytes_are_bounded_and_idle_connections_go() {
     world.send(conn, of(0, 40));
     assert_eq!(world.failure(conn), Some(FailureKind::NotFetched), "five wait");
     // One that comes makes room for the next.
-    let nothing = ReadAnswer {
+    let nothing = ReadResponse {
         commit: CommitSeq(60),
         blocks: vec![BlockState::ABSENT; 2],
-        ..ReadAnswer::default()
+        ..ReadResponse::default()
     };
     world.peer_says(first, asked[0], Message::ReadAnswer(nothing));
     world.asked(first);
@@ -390,8 +390,8 @@ fn reads_connections_and_bytes_are_bounded_and_idle_connections_go() {
         Some(FailureKind::NotFetched),
         "both connections are in use"
     );
-    world.event(HostEvent::PeerEnded { peer: first });
-    world.event(HostEvent::PeerEnded { peer: second });
+    world.event(HostEvent::PeerDisconnected { peer: first });
+    world.event(HostEvent::PeerDisconnected { peer: second });
     assert_eq!(world.host.status().fetching, 0);
     let (peer, correlation) = world.fetching(conn);
     world.peer_says(peer, correlation, Message::ReadAnswer(answer_of()));
@@ -470,10 +470,10 @@ fn nothing_of_a_fetch_without_data_is_missing() {
     let mut world = World::new();
     let conn = world.take(1);
     let (peer, correlation) = world.fetching(conn);
-    let hole = ReadAnswer {
+    let hole = ReadResponse {
         commit: CommitSeq(60),
         blocks: vec![BlockState::ABSENT; 2],
-        ..ReadAnswer::default()
+        ..ReadResponse::default()
     };
     world.peer_says(peer, correlation, Message::ReadAnswer(hole));
     let asked: Vec<_> = world.host.store().asked.values().collect();

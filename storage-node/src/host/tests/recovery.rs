@@ -2,11 +2,11 @@
 
 use cairn_proto::capability::{ClusterKey, Grant};
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::*;
 use cairn_proto::planted::Planted;
+use cairn_proto::volume_report::VolumeReport;
 
 use super::support::*;
 use crate::host::*;
@@ -97,7 +97,7 @@ fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
         assert_eq!(world.refusal(conn, message), None);
     }
     assert_eq!(world.refusal(conn, join_at(0, 9)), OUTDATED);
-    let found = &world.host.found(NEW).unwrap()[0];
+    let found = &world.host.stored_volumes(NEW).unwrap()[0];
     assert_eq!(found.descriptor, Some(recovered));
     assert_eq!((found.sealed.get(), found.groups[0].1.epoch), (1, Epoch(3)));
 }
@@ -143,26 +143,29 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
     let conn = world.take(1);
     world.send(conn, join_at(0, 2));
     world.recover(conn);
-    world.store_ends_only(|request| matches!(request, StoreRequest::KeepNote { .. }));
-    assert_eq!(world.host.found(NEW), None);
+    world.store_ends_only(|request| matches!(request, StoreRequest::PutNote { .. }));
+    assert_eq!(world.host.stored_volumes(NEW), None);
     world.store_ends();
     let groups = vec![(GroupIndex(0), *config_of(2))];
-    let found = FoundVolume {
+    let found = VolumeReport {
         volume: VOLUME,
         sealed: holder(1).generation,
         descriptor: None,
         groups,
         table: None,
     };
-    assert_eq!(world.host.found(NEW), Some(vec![found]));
+    assert_eq!(world.host.stored_volumes(NEW), Some(vec![found]));
 
     let next = ClusterIncarnation(6);
     world.event(HostEvent::Incarnation(card(&KEY, next)));
     world.store_fails(StoreError::NoSpace);
-    assert_eq!((world.host.found(NEW), world.host.found(next)), (None, None));
+    assert_eq!(
+        (world.host.stored_volumes(NEW), world.host.stored_volumes(next)),
+        (None, None)
+    );
     world.event(HostEvent::Incarnation(card(&KEY, next)));
     world.store_ends();
-    assert!(world.host.found(next).is_some());
+    assert!(world.host.stored_volumes(next).is_some());
 }
 
 #[test]
@@ -172,10 +175,10 @@ fn the_list_waits_for_a_table_that_waits_for_a_write() {
     world.send(conn, write(1, 1, WriteData::Zero));
     world.send(conn, super::views::views(1, 1));
     world.recover(conn);
-    world.store_ends_only(|request| matches!(request, StoreRequest::KeepNote { .. }));
-    assert_eq!(world.host.found(NEW), None);
+    world.store_ends_only(|request| matches!(request, StoreRequest::PutNote { .. }));
+    assert_eq!(world.host.stored_volumes(NEW), None);
     world.store_ends();
-    assert!(world.host.found(NEW).unwrap()[0].table.is_some());
+    assert!(world.host.stored_volumes(NEW).unwrap()[0].table.is_some());
 }
 
 #[test]
@@ -197,7 +200,7 @@ fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
         world.refusal(unauthenticated_peer, describe(3)),
         Some(FailureKind::NotSealed)
     );
-    let found = world.host.found(ClusterIncarnation(0)).unwrap();
+    let found = world.host.stored_volumes(ClusterIncarnation(0)).unwrap();
     assert_eq!(found[0].descriptor, Some(descriptor(&KEY, VOLUME, 2)));
 }
 
@@ -221,6 +224,6 @@ fn a_card_goes_from_client_to_client_and_outlasts_a_restart_but_not_its_root() {
     let lower = card(&OTHER_KEY, ClusterIncarnation(4));
     world.event(HostEvent::Incarnation(lower.clone()));
     world.store_ends();
-    assert_eq!(world.host.found(lower.incarnation()).unwrap().len(), 1);
+    assert_eq!(world.host.stored_volumes(lower.incarnation()).unwrap().len(), 1);
     assert_eq!(world.host.status().incarnation, Some(lower));
 }

@@ -130,7 +130,7 @@ fn who_only_occupies_places_keeps_nobody_out() {
     assert_eq!(world.closed.len(), 1, "four places, four strangers");
     world.connect_from(from(4));
     assert!(world.closed.contains_key(&greeted), "of all, the longest silent");
-    assert!(world.closed.values().all(|reason| *reason == CloseReason::Displaced));
+    assert!(world.closed.values().all(|reason| *reason == CloseReason::Evicted));
     assert!(!world.closed.contains_key(&holder), "whoever holds a volume stays");
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
-use cairn_proto::disk::{DiskDone, DiskError};
+use cairn_proto::disk::{DiskCompletion, DiskError};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
@@ -17,7 +17,7 @@ use cairn_proto::views::StampedTable;
 use crate::host::*;
 use crate::store::ViewUsage;
 use crate::store::api::{
-    BlockState, DamagedBlock, Note, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket,
+    BlockState, DamagedBlock, Note, NoteSubject, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Ticket,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId([3; 16]);
@@ -34,7 +34,7 @@ pub(super) struct HeldStore {
     pub(super) asked: BTreeMap<Ticket, StoreRequest>,
     pub(super) seals: BTreeMap<VolumeId, Generation>,
     pub(super) replicas: BTreeMap<GroupId, Membership>,
-    pub(super) notes: BTreeMap<Subject, Note>,
+    pub(super) notes: BTreeMap<NoteSubject, Note>,
     pub(super) tables: BTreeMap<VolumeId, StampedTable>,
     pub(super) whole: BTreeMap<GroupId, Version>,
     pub(super) pages_left: bool,
@@ -54,7 +54,7 @@ impl ReplicaStore for HeldStore {
     fn submit(&mut self, _now: Time, ticket: Ticket, request: StoreRequest) {
         assert!(self.asked.insert(ticket, request).is_none(), "{ticket:?} is used twice");
     }
-    fn disk_done(&mut self, _now: Time, _done: DiskDone) {}
+    fn disk_done(&mut self, _now: Time, _done: DiskCompletion) {}
     fn handle_timeout(&mut self, _now: Time) {}
     fn poll_action(&mut self) -> Option<StoreAction> {
         self.actions.pop_front()
@@ -78,16 +78,16 @@ impl ReplicaStore for HeldStore {
         };
         self.replicas.iter().map(held).collect()
     }
-    fn note(&self, subject: Subject) -> Option<Note> {
+    fn note(&self, subject: NoteSubject) -> Option<Note> {
         self.notes.get(&subject).cloned()
     }
     fn table(&self, volume: VolumeId) -> Option<StampedTable> {
         self.tables.get(&volume).cloned()
     }
-    fn whole(&self, group: GroupId) -> Version {
+    fn synced_through(&self, group: GroupId) -> Version {
         self.whole.get(&group).copied().unwrap_or_default()
     }
-    fn pages_left(&self, _volume: VolumeId) -> bool {
+    fn has_leftover_pages(&self, _volume: VolumeId) -> bool {
         self.pages_left
     }
     fn checkpointed(&self) -> CommitSeq {
@@ -120,7 +120,7 @@ impl ReplicaStore for HeldStore {
     fn damaged_blocks(&self) -> u64 {
         self.damaged.len() as u64
     }
-    fn mended_blocks(&self) -> u64 {
+    fn repaired_blocks(&self) -> u64 {
         0
     }
     fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
@@ -154,9 +154,12 @@ impl HeldStore {
                         let sealed = self.seals.entry(volume).or_default();
                         *sealed = generation.max(*sealed);
                     }
-                    StoreRequest::ForgetSeal { volume } => drop(self.seals.remove(&volume)),
-                    StoreRequest::Views {
-                        volume, table, whole, ..
+                    StoreRequest::RemoveSeal { volume } => drop(self.seals.remove(&volume)),
+                    StoreRequest::SetViews {
+                        volume,
+                        table,
+                        synced_through: whole,
+                        ..
                     } => {
                         self.tables.insert(volume, table);
                         self.whole.extend(
@@ -165,14 +168,14 @@ impl HeldStore {
                                 .map(|(index, version)| (GroupId { volume, index }, version)),
                         );
                     }
-                    StoreRequest::KeepNote { subject, note } => drop(self.notes.insert(subject, note)),
+                    StoreRequest::PutNote { subject, note } => drop(self.notes.insert(subject, note)),
                     StoreRequest::CreateReplica {
                         group,
                         role,
                         epoch,
                         config,
                     } => {
-                        self.notes.insert(Subject::Group(group), config);
+                        self.notes.insert(NoteSubject::Group(group), config);
                         self.replicas.insert(group, Membership { role, epoch });
                     }
                     StoreRequest::DropReplica { group, .. } => {
@@ -256,7 +259,7 @@ pub(super) fn write(generation: u32, seq: u64, data: WriteData) -> Message {
         version: Version::new(holder.generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data,
-        puts_back: false,
+        is_undo: false,
     })
 }
 
@@ -266,7 +269,7 @@ pub(super) fn read(generation: u32) -> Message {
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(5, 1),
-        blocks: Blocks::Shown,
+        blocks: Blocks::Visible,
     })
 }
 
@@ -358,7 +361,7 @@ impl World {
                 HostAction::Close { conn, reason } => {
                     self.closed.insert(conn, reason);
                 }
-                HostAction::Reach { peer, card } => self.reached.push((peer, card.address().to_string())),
+                HostAction::Dial { peer, card } => self.reached.push((peer, card.address().to_string())),
                 HostAction::SendPeer { peer, envelope } => {
                     self.to_peers.entry(peer).or_default().push_back(envelope);
                 }
@@ -388,10 +391,10 @@ impl World {
     pub(super) fn connect_from(&mut self, origin: Option<IpAddr>) -> ConnId {
         let key = CLIENT_KEY;
         let is_node = false;
-        self.connect_as(origin.map(|address| Remote { address, key, is_node }))
+        self.connect_as(origin.map(|address| RemotePeer { address, key, is_node }))
     }
 
-    pub(super) fn connect_as(&mut self, remote: Option<Remote>) -> ConnId {
+    pub(super) fn connect_as(&mut self, remote: Option<RemotePeer>) -> ConnId {
         let conn = ConnId(self.next_conn);
         self.next_conn += 1;
         self.event(HostEvent::Connected { conn, remote });

@@ -6,7 +6,7 @@ use cairn_proto::block::{BlockState, Cursor};
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::marks::{Mark, Walk};
+use cairn_proto::marks::{DigestRange, Mark};
 use cairn_proto::message::*;
 use cairn_proto::tasks::VolumeViews;
 use cairn_proto::views::ViewTable;
@@ -32,7 +32,7 @@ fn views_with(generation: u32, number: u32, whole: Version) -> Message {
         number: TableNumber(number),
         table: signed.table,
         proof: signed.proof,
-        whole: vec![(GroupIndex(0), whole)],
+        synced_through: vec![(GroupIndex(0), whole)],
         wants_checkpoint: false,
     })
 }
@@ -192,7 +192,7 @@ fn lists_and_copies_must_name_the_table_of_the_device() {
             layer,
             range,
             table,
-            why: source,
+            source,
             ..
         } = fetch;
         world.send(conn, Message::Read(fetch.read()));
@@ -260,7 +260,7 @@ fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capabilit
     }
     let capability = granted(right, KEY);
     assert_eq!(world.outcome(reader, seal_with(capability)), "Unauthorized");
-    let thief = world.connect_as(Some(Remote {
+    let thief = world.connect_as(Some(RemotePeer {
         address: [127, 0, 0, 1].into(),
         key: Fingerprint([1; 32]),
         is_node: true,
@@ -344,7 +344,7 @@ fn a_replica_freezes_itself_only_by_a_digest_that_no_change_has_followed() {
     let ask = |world: &mut World, digest| {
         let question = Mark {
             group: holder(1).group(GroupIndex(0)),
-            walk: Some(Walk {
+            range: Some(DigestRange {
                 above: Version::ZERO,
                 cut: cut(),
             }),
@@ -354,7 +354,7 @@ fn a_replica_freezes_itself_only_by_a_digest_that_no_change_has_followed() {
         let answer = world.host.marks(world.now, &[question])[0];
         world.pass(1000);
         world.store_ends();
-        (answer.digest, world.host.frozen(question.group))
+        (answer.digest, world.host.frozen_cut(question.group))
     };
     assert_eq!(ask(&mut world, None), (None, Version::ZERO));
     let (digest, frozen) = ask(&mut world, Some([0; 32]));

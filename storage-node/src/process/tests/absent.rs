@@ -50,7 +50,7 @@ async fn where_one_device_can_not_be_used_and_the_other_does_not_answer_the_node
     config.devices.push(missing);
     let (answers, answered) = std::sync::mpsc::channel();
     let prepare = first_hangs(answered);
-    let started = late::prepare_each(&config, Duration::from_millis(50), prepare);
+    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
     let started = tokio::time::timeout(Duration::from_secs(20), started).await;
     let error = started
         .expect("it does not wait for ever")
@@ -134,9 +134,13 @@ async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_d
     let (answers, answered) = std::sync::mpsc::channel();
     let prepare = first_hangs(answered);
     let in_time = Duration::from_secs(20);
-    let started = late::prepare_each(&config, Duration::from_millis(50), prepare);
+    let started = opener::prepare_each(&config, Duration::from_millis(50), prepare);
     let started = tokio::time::timeout(in_time, started).await;
-    let Prepared { devices, mut late, .. } = started.expect("it does not wait for ever").unwrap();
+    let PreparedDevices {
+        devices,
+        late_devices: mut late,
+        ..
+    } = started.expect("it does not wait for ever").unwrap();
     let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
     assert_eq!(paths, [config.devices[1].path.as_path()]);
     drop(answers);
@@ -156,12 +160,12 @@ async fn a_copy_that_appears_late_is_not_served() {
     let path = config.devices[0].path.clone();
     let copy = dir.path().join("copy");
     config.devices.push(DeviceConfig::new(&copy));
-    let Prepared { mut devices, .. } = late::prepare_all(&config).await.unwrap();
+    let PreparedDevices { mut devices, .. } = opener::prepare_all(&config).await.unwrap();
     std::fs::copy(&path, &copy).unwrap();
     devices.push(Device::prepare(&config, 1, Duration::ZERO).unwrap());
     let port = device::bind_port(&config).unwrap();
     devices[0].start(&config, &port);
-    let error = device::check_together(&devices).unwrap_err();
+    let error = device::check_unique_uuids(&devices).unwrap_err();
     assert!(error.to_string().contains("one is a copy of the other"), "{error}");
     meta.running.stop().await;
 }

@@ -17,7 +17,7 @@ fn member(key: &ClusterKey, claims: &Claims) -> Identity {
 
 #[track_caller]
 fn assert_refused(answer: &Message, words: &str) {
-    let is_it = |failed: &Failed| failed.kind == FailureKind::Unauthorized && failed.words.contains(words);
+    let is_it = |failed: &Failed| failed.kind == FailureKind::Unauthorized && failed.message.contains(words);
     assert!(matches!(answer, Message::Failed(failed) if is_it(failed)), "{answer:?}");
 }
 
@@ -91,7 +91,7 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: 
     if rustix::process::geteuid().is_root() {
         let as_nobody = std::thread::spawn(move || {
             rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
-            let socket = UnixStream::connect_addr(&names_at(address)[0]).unwrap();
+            let socket = UnixStream::connect_addr(&socket_names(address)[0]).unwrap();
             assert!(cairn_wire::local::check_same_user(&socket).is_err());
             assert!(Client::over(socket).is_closed());
         });

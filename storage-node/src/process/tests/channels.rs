@@ -95,7 +95,7 @@ async fn requests_that_wait_for_memory_or_for_their_reader_are_all_answered(engi
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(0, 256),
-        blocks: Blocks::Shown,
+        blocks: Blocks::Visible,
     });
     (0..64).for_each(|_| client.send(read.clone()));
     assert!((0..64).all(|_| matches!(client.receive().message, Message::ReadAnswer(_))));

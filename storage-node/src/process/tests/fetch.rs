@@ -71,7 +71,7 @@ impl Pair {
             group: GroupIndex(0),
             layer: Layer(0),
             range,
-            why: CopySource::Resync,
+            source: CopySource::Resync,
             from: self.card(&self.address.to_string()),
             recovered,
             commit: recovered,

@@ -126,7 +126,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(0, 1),
-        blocks: cairn_proto::message::Blocks::Shown,
+        blocks: cairn_proto::message::Blocks::Visible,
     });
     let mut is_dropped = false;
     for _ in 0..200 {

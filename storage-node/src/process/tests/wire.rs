@@ -170,7 +170,7 @@ async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
             group: GroupIndex(0),
             layer: Layer(0),
             range: range(i % 8 * 256, 256),
-            blocks: cairn_proto::message::Blocks::Shown,
+            blocks: cairn_proto::message::Blocks::Visible,
         }));
     }
     let ping = Envelope::new(Correlation(999), Message::Ping(Empty)).encode().head;
@@ -248,7 +248,7 @@ async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSett
                 bytes: bytes.clone(),
                 checksums: range_checksums(VOLUME, at, &bytes),
             },
-            puts_back: false,
+            is_undo: false,
         };
         let frame = Envelope::new(Correlation(1000 + seq), Message::Write(write)).encode();
         writer.write_all(&frame.head).unwrap();

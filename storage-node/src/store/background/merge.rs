@@ -2,18 +2,18 @@
 //! is merged when its buffer is nearly full, and all chunks are merged when the device is full.
 
 use crate::store::commit::checkpoint::Checkpoints;
-use crate::store::commit::plan::{Building, Draft, pages_for};
+use crate::store::commit::plan::{BatchBuilder, Draft, pages_for};
 use crate::store::context::Context;
 use crate::store::format::record::{Record, body_capacity};
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::leaf::LeafState;
-use crate::store::index::load::For;
-use crate::store::index::{Index, Unknown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::{Index, MissingPart};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, MERGES_PER_BATCH_MAX, PAGES_PER_CHUNK};
 
 /// Progress of merging buffered changes into their index pages. Kept in memory only.
 #[derive(Debug, Default)]
-pub(crate) struct Merges {
+pub(crate) struct MergeState {
     /// Next index page of the pass that merges all buffered changes, or `None` if no pass is in progress.
     pass: Option<PageKey>,
     /// Number of completed merge passes.
@@ -28,15 +28,15 @@ pub(crate) struct Merges {
 
 /// Result of trying to add a merge record to a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Added {
-    Yes,
+enum AddResult {
+    Added,
     /// Retry later: the index pages are still being loaded, or the batch is full.
-    Later,
+    Retry,
     NoSpace,
     Unreadable,
 }
 
-impl Merges {
+impl MergeState {
     /// Returns the number of completed passes over all buffered changes.
     pub(crate) fn passes(&self) -> u64 {
         self.passes
@@ -48,7 +48,12 @@ impl Merges {
     }
 
     /// Adds merge records to the batch being built: for chunks with a nearly full buffer, and for the pass in progress.
-    pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
+    pub(crate) fn add_to_batch(
+        &mut self,
+        cx: &mut Context,
+        checkpoints: &mut Checkpoints,
+        building: &mut BatchBuilder,
+    ) {
         if self.pass.is_none() && cx.index.changes_buffered() == 0 {
             return;
         }
@@ -57,40 +62,40 @@ impl Merges {
             self.begin_pass();
         }
         self.has_tried = is_full;
-        if checkpoints.is_late(cx) {
+        if checkpoints.needs_backpressure(cx) {
             return;
         }
-        for key in cx.index.take_crowded(MERGES_PER_BATCH_MAX) {
+        for key in cx.index.take_nearly_full(MERGES_PER_BATCH_MAX) {
             let pages = cx.index.chunk(key).expect("it is crowded").pages_to_merge();
             // A write that finds the buffer full merges its own page, so nothing depends on this merge.
-            if add(cx, checkpoints, building, key, pages) == Added::Later {
-                cx.index.put_crowded_back(key);
+            if add(cx, checkpoints, building, key, pages) == AddResult::Retry {
+                cx.index.requeue_nearly_full(key);
             }
         }
         self.continue_pass(cx, checkpoints, building);
     }
 
-    fn continue_pass(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
+    fn continue_pass(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut BatchBuilder) {
         let mut pages_left = cx.limits.reclaim_pages_max;
         while let Some(from) = self.pass.filter(|_| pages_left > 0) {
             self.pass = match next_changes(&cx.index, from) {
-                Next::End => None,
-                Next::Leaf(leaf, unknown) => {
-                    cx.index.pin(For::Write, [leaf.page(0)]);
-                    if cx.load([unknown], For::Write).is_ok() {
+                MergeWork::End => None,
+                MergeWork::Leaf(leaf, unknown) => {
+                    cx.index.pin(RequestKind::Write, [leaf.page(0)]);
+                    if cx.load([unknown], RequestKind::Write).is_ok() {
                         return;
                     }
                     cx.index.leaf_end(leaf).map(|end| end.page(0))
                 }
-                Next::Pages(key, pages) => {
+                MergeWork::Pages(key, pages) => {
                     // When space is short, merge one page at a time, which needs the least.
-                    let pages = lowest(pages, if self.waits_since.is_some() { 1 } else { pages_left });
+                    let pages = lowest_bits(pages, if self.waits_since.is_some() { 1 } else { pages_left });
                     match add(cx, checkpoints, building, key, pages) {
-                        Added::Later => return,
-                        Added::NoSpace if self.waits_for_space(cx, checkpoints) => return,
-                        Added::NoSpace => None,
-                        Added::Unreadable => Some(key.page(pages.ilog2() as u8 + 1)),
-                        Added::Yes => {
+                        AddResult::Retry => return,
+                        AddResult::NoSpace if self.waits_for_space(cx, checkpoints) => return,
+                        AddResult::NoSpace => None,
+                        AddResult::Unreadable => Some(key.page(pages.ilog2() as u8 + 1)),
+                        AddResult::Added => {
                             self.waits_since = None;
                             pages_left -= pages.count_ones() as usize;
                             Some(key.page(pages.ilog2() as u8 + 1))
@@ -102,7 +107,7 @@ impl Merges {
                 (self.passes, self.waits_since) = (self.passes + 1, None);
                 // Checkpoints free the old locations of the merged pages. A checkpoint also wakes the requests that
                 // wait for this pass.
-                checkpoints.want_for_space();
+                checkpoints.request_for_space();
             }
         }
     }
@@ -111,64 +116,70 @@ impl Merges {
     /// `CHECKPOINTS_FOR_SPACE` checkpoints have not freed enough.
     fn waits_for_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints) -> bool {
         let count = cx.io.counters.checkpoints;
-        checkpoints.want_for_space();
+        checkpoints.request_for_space();
         count < *self.waits_since.get_or_insert(count) + CHECKPOINTS_FOR_SPACE
     }
 }
 
 /// Next item of work for a merge pass.
-enum Next {
+enum MergeWork {
     /// A chunk, and the bitmask of its index pages that have buffered changes.
     Pages(ChunkKey, u64),
     /// An index leaf that has buffered changes and must be loaded first.
-    Leaf(ChunkKey, Unknown),
+    Leaf(ChunkKey, MissingPart),
     End,
 }
 
 /// Finds the first buffered changes at or after page `from`, which may be one past the last page of its chunk.
-fn next_changes(index: &Index, from: PageKey) -> Next {
+fn next_changes(index: &Index, from: PageKey) -> MergeWork {
     let leaves = index.leaves().range(index.leaf_of(from.chunk).0..);
     for (start, leaf) in leaves.filter(|(_, leaf)| leaf.size.changes > 0) {
         if let LeafState::OnDisk(home) = leaf.state {
-            return Next::Leaf(*start, Unknown::Leaf(*start, home));
+            return MergeWork::Leaf(*start, MissingPart::Leaf(*start, home));
         }
         for (key, chunk) in index.chunks_in(*start).filter(|(key, _)| **key >= from.chunk) {
             let first = if *key == from.chunk { from.page.into() } else { 0 };
             let pages = chunk.buffer.mask() & u64::MAX.checked_shl(first).unwrap_or(0);
             if pages != 0 {
-                return Next::Pages(*key, pages);
+                return MergeWork::Pages(*key, pages);
             }
         }
     }
-    Next::End
+    MergeWork::End
 }
 
 /// Returns `mask` with only its lowest `count_max` set bits kept.
-fn lowest(mask: u64, count_max: usize) -> u64 {
+fn lowest_bits(mask: u64, count_max: usize) -> u64 {
     let rest = (0..count_max.min(PAGES_PER_CHUNK as usize)).fold(mask, |rest, _| rest & rest.wrapping_sub(1));
     mask & !rest
 }
 
 /// Adds a record that merges `pages` (a bitmask) of chunk `key` to the batch, if these pages are in memory. A merge may
 /// use the entire reserve for overwrites.
-fn add(cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building, key: ChunkKey, pages: u64) -> Added {
+fn add(
+    cx: &mut Context,
+    checkpoints: &Checkpoints,
+    building: &mut BatchBuilder,
+    key: ChunkKey,
+    pages: u64,
+) -> AddResult {
     let record = Record::Merge { key, pages };
-    cx.index.pin(For::Write, cx.index.needed_by(&record));
-    match cx.load(cx.index.unknown_of(&record), For::Write) {
+    cx.index.pin(RequestKind::Write, cx.index.needed_by(&record));
+    match cx.load(cx.index.missing_for(&record), RequestKind::Write) {
         Ok(true) => {}
-        Ok(false) => return Added::Later,
-        Err(_) => return Added::Unreadable,
+        Ok(false) => return AddResult::Retry,
+        Err(_) => return AddResult::Unreadable,
     }
     let bytes = building.bytes_max + record.encoded_bytes();
     if bytes > body_capacity(cx.limits.batch_record_pages_max) {
-        return Added::Later;
+        return AddResult::Retry;
     }
     let dirty = building.pages + u64::from(pages.count_ones()) + 1;
     let batch = u64::from(building.blocks) + pages_for(bytes) as u64;
     if cx.space.free() < checkpoints.reserve(&cx.index, &cx.space) + dirty + batch {
-        return Added::NoSpace;
+        return AddResult::NoSpace;
     }
     (building.bytes_max, building.pages) = (bytes, dirty);
     building.drafts.push(Draft::Ready(record));
-    Added::Yes
+    AddResult::Added
 }

@@ -12,13 +12,13 @@ use cairn_proto::ids::{ChunkIndex, GroupId};
 
 use crate::store::api::StoreError;
 use crate::store::commit::checkpoint::Checkpoints;
-use crate::store::commit::plan::{Building, Draft, pages_for};
+use crate::store::commit::plan::{BatchBuilder, Draft, pages_for};
 use crate::store::context::Context;
 use crate::store::format::record::{Record, body_capacity};
 use crate::store::index::chunk::{ChunkKey, PageKey};
-use crate::store::index::load::For;
-use crate::store::index::stack::{Needs, StackNumber};
-use crate::store::index::{Effects, Index, Unknown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::stack::{RequiredParts, StackNumber};
+use crate::store::index::{Effects, Index, MissingPart};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
 
 /// Progress of reclaiming the space of dropped replicas and deleted views. Kept in memory only: after a restart, the
@@ -44,13 +44,13 @@ pub(crate) struct Reclaim {
 
 /// Reclamation steps that are ready to be added to a batch.
 #[derive(Default)]
-struct Found {
-    steps: Vec<Step>,
+struct ReadySteps {
+    steps: Vec<ReclaimStep>,
     /// Whether further steps are waiting for parts of the index to be loaded.
     waits: bool,
 }
 
-struct Step {
+struct ReclaimStep {
     record: Record,
     /// Number of index pages that the record examines.
     pages: usize,
@@ -83,15 +83,20 @@ impl Reclaim {
 
     /// Adds the reclamation records that are ready to the batch. If the batch is otherwise empty, waits until a full
     /// batch's worth of index pages is in memory.
-    pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
+    pub(crate) fn add_to_batch(
+        &mut self,
+        cx: &mut Context,
+        checkpoints: &mut Checkpoints,
+        building: &mut BatchBuilder,
+    ) {
         let is_alone = building.drafts.is_empty();
         let pages_max = cx
             .limits
             .reclaim_pages_max
             .div_ceil(if is_alone { 1 } else { BESIDE_OTHERS });
         while let Some((group, from)) = self.next(&cx.index) {
-            let mut found = Found::default();
-            match self.look(cx, group, from, pages_max, &mut found) {
+            let mut found = ReadySteps::default();
+            match self.scan(cx, group, from, pages_max, &mut found) {
                 Err(error) if found.steps.is_empty() => drop(self.stuck.insert(group, error)),
                 Ok(()) if found.waits && is_alone => return,
                 _ => return self.add_steps(cx, checkpoints, building, found.steps),
@@ -124,8 +129,8 @@ impl Reclaim {
         &mut self,
         cx: &Context,
         checkpoints: &mut Checkpoints,
-        building: &mut Building,
-        mut steps: Vec<Step>,
+        building: &mut BatchBuilder,
+        mut steps: Vec<ReclaimStep>,
     ) {
         // A full device may lack the space to change this many pages at once. Reclaiming the first few frees it.
         while steps.len() > 1 && !fits(cx, checkpoints, building, &steps) {
@@ -138,7 +143,7 @@ impl Reclaim {
             building.pages += step.leaves;
             match &step.record {
                 Record::Reclaim { key, pages } => {
-                    self.at = Some((key.group, StackNumber::behind(key.page(*pages.end()))))
+                    self.at = Some((key.group, StackNumber::after(key.page(*pages.end()))))
                 }
                 Record::Remove { key, pages } => {
                     self.last_removal = Some(key.group);
@@ -163,7 +168,13 @@ impl Reclaim {
 
     /// Whether `steps` fit into the batch and the device has enough free space for them. Requests a checkpoint if free
     /// space is short.
-    fn has_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints, building: &Building, steps: &[Step]) -> bool {
+    fn has_space(
+        &mut self,
+        cx: &Context,
+        checkpoints: &mut Checkpoints,
+        building: &BatchBuilder,
+        steps: &[ReclaimStep],
+    ) -> bool {
         if fits(cx, checkpoints, building, steps) {
             return true;
         }
@@ -173,20 +184,20 @@ impl Reclaim {
         let count = cx.io.counters.checkpoints;
         let since = *self.waits_since.get_or_insert(count);
         if count < since + CHECKPOINTS_FOR_SPACE {
-            checkpoints.want_for_space();
+            checkpoints.request_for_space();
         }
         false
     }
 
     /// Scans about `pages_left` index pages of `group`, starting at `from`, and appends the resulting steps to `found`.
     /// Fails if a part of the index cannot be read.
-    fn look(
+    fn scan(
         &mut self,
         cx: &mut Context,
         group: GroupId,
         mut from: StackNumber,
         mut pages_left: usize,
-        found: &mut Found,
+        found: &mut ReadySteps,
     ) -> Result<(), StoreError> {
         let is_dropped = cx.index.pending_deletes().contains(&group);
         while pages_left > 0 {
@@ -204,8 +215,8 @@ impl Reclaim {
                 } else {
                     Record::Removed { group }
                 };
-                if !found.waits && can_end(cx, &record).map_err(StoreError::Unreadable)? {
-                    found.steps.push(Step {
+                if !found.waits && load_boundary_leaves(cx, &record).map_err(StoreError::Unreadable)? {
+                    found.steps.push(ReclaimStep {
                         record,
                         pages: 0,
                         leaves: LEAVES_PER_CHANGE.into(),
@@ -218,7 +229,7 @@ impl Reclaim {
             found.waits |= !self.load(cx, &needs, is_dropped)?;
             if !found.waits {
                 let pages = first..=last;
-                found.steps.push(Step {
+                found.steps.push(ReclaimStep {
                     record: if is_dropped {
                         Record::Reclaim { key, pages }
                     } else {
@@ -230,7 +241,7 @@ impl Reclaim {
             }
             // A chunk without pages also counts against the limit, to bound the work.
             pages_left = pages_left.saturating_sub(needs.for_freeing.len().max(1));
-            from = StackNumber::behind(key.page(last));
+            from = StackNumber::after(key.page(last));
         }
         Ok(())
     }
@@ -238,22 +249,24 @@ impl Reclaim {
     /// Starts loading the index parts in `needs`, and returns whether all are in memory. An unreadable page is
     /// eventually skipped, which leaks its data blocks as orphans. A view removal never skips a lost leaf: a later
     /// replay might read the leaf and find pages of deleted views.
-    fn load(&mut self, cx: &mut Context, needs: &Needs, is_dropped: bool) -> Result<bool, StoreError> {
-        cx.index.pin(For::Write, needs.pins());
+    fn load(&mut self, cx: &mut Context, needs: &RequiredParts, is_dropped: bool) -> Result<bool, StoreError> {
+        cx.index.pin(RequestKind::Write, needs.pins());
         let mut is_all_there = true;
-        for unknown in cx.index.unknown_in(needs) {
+        for unknown in cx.index.missing_in(needs) {
             match unknown {
-                Unknown::Broken if is_dropped => {}
-                Unknown::Broken => return Err(StoreError::IndexDamaged),
-                Unknown::Leaf(..) => is_all_there &= cx.load([unknown], For::Write).map_err(StoreError::Unreadable)?,
-                Unknown::OnDisk(key, _) if self.unreadable.get(&key) == Some(&REMOVE_READ_TRIES) => {}
-                Unknown::OnDisk(key, home) => match cx.load([unknown], For::Write) {
+                MissingPart::Lost if is_dropped => {}
+                MissingPart::Lost => return Err(StoreError::IndexDamaged),
+                MissingPart::Leaf(..) => {
+                    is_all_there &= cx.load([unknown], RequestKind::Write).map_err(StoreError::Unreadable)?
+                }
+                MissingPart::OnDisk(key, _) if self.unreadable.get(&key) == Some(&REMOVE_READ_TRIES) => {}
+                MissingPart::OnDisk(key, home) => match cx.load([unknown], RequestKind::Write) {
                     Ok(is_there) => is_all_there &= is_there,
                     Err(_) if is_dropped => {
                         let mut effects = Effects::default();
                         cx.index
                             .loaded_pages((key.chunk, home), &[], cx.space.end(), |_| true, &mut effects);
-                        cx.settle(effects);
+                        cx.apply_effects(effects);
                     }
                     Err(error) => {
                         *self.unreadable.entry(key).or_default() += 1;
@@ -269,13 +282,13 @@ impl Reclaim {
 /// Selects consecutive stacks (the pages of all layers for the same blocks) from page `first` on, with at most
 /// `pages_max` index pages in total. Returns the last selected page number and the pages to load. A stack is never
 /// split.
-fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dropped: bool) -> (u8, Needs) {
+fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dropped: bool) -> (u8, RequiredParts) {
     let needs_of = if is_dropped {
         Index::needs_to_reclaim
     } else {
         Index::needs_to_remove
     };
-    let mut needs = Needs::default();
+    let mut needs = RequiredParts::default();
     for at in index.stacks_in(key, first..=LAST_PAGE) {
         let mut more = needs_of(index, key, at.page..=at.page).for_freeing;
         more.retain(|page| index.chunk(page.chunk).is_some_and(|chunk| chunk.is_listed(page.page)));
@@ -289,13 +302,13 @@ fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dro
 
 /// Loads the leaves at both ends of the group's key range, which the final `record` of a dropped replica needs. Returns
 /// whether they are in memory.
-fn can_end(cx: &mut Context, record: &Record) -> Result<bool, DiskError> {
-    cx.index.pin(For::Write, cx.index.needed_by(record));
-    cx.load(cx.index.unknown_of(record), For::Write)
+fn load_boundary_leaves(cx: &mut Context, record: &Record) -> Result<bool, DiskError> {
+    cx.index.pin(RequestKind::Write, cx.index.needed_by(record));
+    cx.load(cx.index.missing_for(record), RequestKind::Write)
 }
 
 /// Whether `steps` fit into the batch's record and the device has enough free space for them.
-fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, steps: &[Step]) -> bool {
+fn fits(cx: &Context, checkpoints: &Checkpoints, building: &BatchBuilder, steps: &[ReclaimStep]) -> bool {
     let bytes = bytes_with(building, steps);
     let batch = u64::from(building.blocks) + pages_for(bytes) as u64;
     let reserve = checkpoints.reserve(&cx.index, &cx.space);
@@ -304,6 +317,6 @@ fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, steps: &[S
 }
 
 /// Returns the maximum size in bytes of the batch's records after adding `steps`.
-fn bytes_with(building: &Building, steps: &[Step]) -> usize {
+fn bytes_with(building: &BatchBuilder, steps: &[ReclaimStep]) -> usize {
     building.bytes_max + steps.iter().map(|step| step.record.encoded_bytes()).sum::<usize>()
 }

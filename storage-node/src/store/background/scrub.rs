@@ -8,19 +8,21 @@ use cairn_proto::disk::{DeviceBlock, DiskError};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
-use crate::store::background::mend::Mends;
-use crate::store::background::window::{Found, Step, Walk, Walked, Walker, Why, Window, page_range};
+use crate::store::background::superblock_rewrite::SuperblockRewrites;
+use crate::store::background::window::{
+    DamageCause, Walk, WalkEnd, WalkItem, Walker, Window, WindowProgress, page_range,
+};
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::format::superblock::Superblock;
 use crate::store::index::Effects;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey};
+use crate::store::index::chunk::{ChunkKey, Page, PageKey, PagePointer};
 use crate::store::io::Purpose;
 use crate::store::limits::SCRUB_MAP_PAGES_MAX;
 use crate::store::space::ReadNumber;
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::map::{MapPage, MapPointer};
 
 /// A data block that does not match the checksum in the index, or cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +36,7 @@ pub struct DamagedBlock {
     /// Version of the block according to the index, that is, of the last acknowledged write.
     pub version: Version,
     /// Kind of damage.
-    pub why: Why,
+    pub cause: DamageCause,
 }
 
 /// Kind of on-disk metadata structure of the store.
@@ -70,36 +72,36 @@ pub struct DamagedMetadata {
     /// Location on the device, or zero if no longer known.
     pub place: DeviceBlock,
     /// Kind of damage.
-    pub why: Why,
+    pub cause: DamageCause,
     /// Whether the store repairs the damage itself. The next checkpoint rewrites an index page or free-space map page
     /// from memory; a superblock is rewritten immediately from a valid copy.
-    pub is_mended: bool,
+    pub is_repaired: bool,
 }
 
 /// State of the scrub, which serves one request at a time.
 #[derive(Debug)]
 pub(crate) struct Scrub {
-    active: Option<Active>,
+    active: Option<ScrubJob>,
     /// Next free-space map page to verify, while a pass is in its initial metadata phase. Page 0 otherwise.
     map_from: MapPage,
-    pub(crate) mends: Mends,
+    pub(crate) superblock_rewrites: SuperblockRewrites,
 }
 
 /// The scrub request in progress.
 #[derive(Debug)]
-struct Active {
+struct ScrubJob {
     ticket: Ticket,
-    /// Position of the index scan, which has reached the item in `open`.
+    /// Position of the index scan, which has reached the item in `current`.
     walk: Walk,
     blocks_max: u32,
     checked: u32,
     damaged: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
-    open: Option<Open>,
+    current: Option<ScrubItem>,
 }
 
 #[derive(Debug)]
-enum Open {
+enum ScrubItem {
     Metadata(MetadataCheck),
     Window(Box<Window>),
     /// Waiting for an index leaf to be loaded.
@@ -110,8 +112,8 @@ enum Open {
 #[derive(Debug)]
 struct MetadataCheck {
     number: ReadNumber,
-    to_read: VecDeque<(DeviceBlock, Expected)>,
-    in_flight: BTreeMap<u64, (DeviceBlock, Expected)>,
+    to_read: VecDeque<(DeviceBlock, ExpectedBlock)>,
+    in_flight: BTreeMap<u64, (DeviceBlock, ExpectedBlock)>,
     next_piece: u64,
     /// Whether a valid superblock copy has been read. If none is valid, the disk may have been swapped for another.
     has_superblock: bool,
@@ -119,7 +121,7 @@ struct MetadataCheck {
 
 /// Expected content of a metadata block that the scrub verifies.
 #[derive(Clone, Copy, Debug)]
-enum Expected {
+enum ExpectedBlock {
     Superblock(u8),
     /// The header of the latest checkpoint, in the given slot.
     Header(HeaderSlot),
@@ -130,11 +132,11 @@ enum Expected {
 }
 
 impl Scrub {
-    pub(crate) fn new(mends: Mends) -> Scrub {
+    pub(crate) fn new(mends: SuperblockRewrites) -> Scrub {
         Scrub {
             active: None,
             map_from: MapPage(0),
-            mends,
+            superblock_rewrites: mends,
         }
     }
 
@@ -153,14 +155,14 @@ impl Scrub {
         if self.active.is_some() {
             return cx.io.fail(ticket, StoreError::Busy);
         }
-        let active = Active {
+        let active = ScrubJob {
             ticket,
             walk: Walk::new(Walker::Scrub, from),
             blocks_max,
             checked: 0,
             damaged: Vec::new(),
             metadata: Vec::new(),
-            open: None,
+            current: None,
         };
         self.active = if from == ScrubCursor::START {
             self.check_metadata(cx, checkpoints, active)
@@ -178,45 +180,50 @@ impl Scrub {
         result: Result<Bytes, DiskError>,
     ) {
         let mut active = self.active.take().expect("a scrub is under way");
-        self.active = match active.open.take().expect("something of it is in flight") {
-            Open::Metadata(check) => self.metadata_read(cx, checkpoints, (active, check), piece, result),
-            Open::Leaf => unreachable!("a leaf is not read by the scrub itself"),
-            Open::Window(window) => active.window_read(cx, checkpoints, window, piece, result),
+        self.active = match active.current.take().expect("something of it is in flight") {
+            ScrubItem::Metadata(check) => self.metadata_read(cx, checkpoints, (active, check), piece, result),
+            ScrubItem::Leaf => unreachable!("a leaf is not read by the scrub itself"),
+            ScrubItem::Window(window) => active.window_read(cx, checkpoints, window, piece, result),
         };
     }
 
     /// Resumes the scrub if it was waiting for a leaf. Called whenever a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &Checkpoints) {
-        let waits = |active: &mut Active| matches!(active.open, Some(Open::Leaf));
+        let waits = |active: &mut ScrubJob| matches!(active.current, Some(ScrubItem::Leaf));
         if let Some(mut active) = self.active.take_if(waits) {
-            active.open = None;
+            active.current = None;
             self.active = active.advance(cx, checkpoints);
         }
     }
 
     /// Starts verifying the superblocks, checkpoint headers and free-space map. Each request covers only a few map
     /// pages, because the map of a large device takes a gibibyte.
-    fn check_metadata(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut active: Active) -> Option<Active> {
+    fn check_metadata(
+        &mut self,
+        cx: &mut Context,
+        checkpoints: &Checkpoints,
+        mut active: ScrubJob,
+    ) -> Option<ScrubJob> {
         let from = self.map_from;
-        let pages: Vec<(MapPage, MapHome)> = cx.space.map().homes(from).take(SCRUB_MAP_PAGES_MAX).collect();
+        let pages: Vec<(MapPage, MapPointer)> = cx.space.map().pointers(from).take(SCRUB_MAP_PAGES_MAX).collect();
         let last = pages.get(SCRUB_MAP_PAGES_MAX - 1);
         self.map_from = last.map_or(MapPage(0), |(page, _)| MapPage(page.0 + 1));
         let mut to_read = VecDeque::new();
         if from == MapPage(0) {
             let copies = (0u8..).zip(Superblock::copies(cx.identity.blocks));
-            to_read.extend(copies.map(|(copy, place)| (place, Expected::Superblock(copy))));
+            to_read.extend(copies.map(|(copy, place)| (place, ExpectedBlock::Superblock(copy))));
         }
         // Skip these during a checkpoint, which changes the headers and the locations of map pages.
         if !checkpoints.is_writing() {
             if from == MapPage(0) {
                 let slot = HeaderSlot::of(checkpoints.sequence());
-                to_read.push_back((slot.place(), Expected::Header(slot)));
+                to_read.push_back((slot.place(), ExpectedBlock::Header(slot)));
                 let other = slot.other();
-                to_read.push_back((other.place(), Expected::OtherHeader(other)));
+                to_read.push_back((other.place(), ExpectedBlock::OtherHeader(other)));
             }
             for (page, home) in pages {
                 let copies = home.places.map(DeviceBlock);
-                to_read.extend(copies.map(|place| (place, Expected::Map(page, home.crc))));
+                to_read.extend(copies.map(|place| (place, ExpectedBlock::Map(page, home.crc))));
             }
         }
         if to_read.is_empty() {
@@ -230,7 +237,7 @@ impl Scrub {
             has_superblock: false,
         };
         check.send_reads(cx);
-        active.open = Some(Open::Metadata(check));
+        active.current = Some(ScrubItem::Metadata(check));
         Some(active)
     }
 
@@ -238,60 +245,60 @@ impl Scrub {
         &mut self,
         cx: &mut Context,
         checkpoints: &Checkpoints,
-        (mut active, mut check): (Active, MetadataCheck),
+        (mut active, mut check): (ScrubJob, MetadataCheck),
         piece: u64,
         result: Result<Bytes, DiskError>,
-    ) -> Option<Active> {
+    ) -> Option<ScrubJob> {
         active.metadata.extend(check.read_done(cx, piece, result));
         check.send_reads(cx);
         if check.in_flight.is_empty() {
             cx.space.end_read(check.number);
             if check.has_superblock && cx.io.failed().is_none() {
-                self.mends.add_damaged(&mut active.metadata);
+                self.superblock_rewrites.add_damaged(&mut active.metadata);
             }
             return self.metadata_checked(cx, checkpoints, active);
         }
-        active.open = Some(Open::Metadata(check));
+        active.current = Some(ScrubItem::Metadata(check));
         Some(active)
     }
 
     /// Continues after a round of metadata verification. If free-space map pages remain, responds so that the next
     /// request checks them; otherwise starts scanning the index.
-    fn metadata_checked(&mut self, cx: &mut Context, checkpoints: &Checkpoints, active: Active) -> Option<Active> {
+    fn metadata_checked(&mut self, cx: &mut Context, checkpoints: &Checkpoints, active: ScrubJob) -> Option<ScrubJob> {
         if self.map_from > MapPage(0) {
-            active.answer(cx, Some(ScrubCursor::START));
+            active.respond(cx, Some(ScrubCursor::START));
             return None;
         }
         active.advance(cx, checkpoints)
     }
 }
 
-impl Active {
+impl ScrubJob {
     /// Scans the following index pages until it has to wait for I/O. Returns `None` if the request has completed and
     /// its response is queued.
-    fn advance(mut self, cx: &mut Context, checkpoints: &Checkpoints) -> Option<Active> {
+    fn advance(mut self, cx: &mut Context, checkpoints: &Checkpoints) -> Option<ScrubJob> {
         while self.checked < self.blocks_max {
             match self.walk.next(cx) {
-                Found::Over(Walked::All) => {
-                    self.answer(cx, None);
+                WalkItem::End(WalkEnd::Complete) => {
+                    self.respond(cx, None);
                     return None;
                 }
-                Found::Over(Walked::Enough) => break,
-                Found::Loading => {
-                    self.open = Some(Open::Leaf);
+                WalkItem::End(WalkEnd::LimitReached) => break,
+                WalkItem::Loading => {
+                    self.current = Some(ScrubItem::Leaf);
                     return Some(self);
                 }
-                Found::LostLeaf(from, home, why) => self.metadata.push(damaged_leaf(from, home, why)),
-                Found::LostPage(key) => self.metadata.push(damaged_index(key, 0, Why::Lost, false)),
-                Found::Window(window) if window.has_index() => self.read_data(cx, checkpoints, window),
-                Found::Window(window) => self.open = Some(Open::Window(window)),
+                WalkItem::LostLeaf(from, home, why) => self.metadata.push(damaged_leaf(from, home, why)),
+                WalkItem::LostPage(key) => self.metadata.push(damaged_index(key, 0, DamageCause::Lost, false)),
+                WalkItem::Window(window) if window.has_index() => self.read_data(cx, checkpoints, window),
+                WalkItem::Window(window) => self.current = Some(ScrubItem::Window(window)),
             }
-            if self.open.is_some() {
+            if self.current.is_some() {
                 return Some(self);
             }
         }
         let next = self.walk.cursor;
-        self.answer(cx, Some(next));
+        self.respond(cx, Some(next));
         None
     }
 
@@ -302,17 +309,17 @@ impl Active {
         mut window: Box<Window>,
         piece: u64,
         result: Result<Bytes, DiskError>,
-    ) -> Option<Active> {
+    ) -> Option<ScrubJob> {
         match window.read_done(cx, piece, result) {
-            Step::Working => self.open = Some(Open::Window(window)),
-            Step::Indexed => self.read_data(cx, checkpoints, window),
-            Step::Done => self.take_in(cx, checkpoints, &window),
-            Step::IndexDamaged(home, why) => {
+            WindowProgress::Pending => self.current = Some(ScrubItem::Window(window)),
+            WindowProgress::IndexLoaded => self.read_data(cx, checkpoints, window),
+            WindowProgress::Done => self.finish_window(cx, checkpoints, &window),
+            WindowProgress::IndexDamaged(home, why) => {
                 window.close(cx);
                 self.metadata.push(damaged_index(window.key, home.place, why, false));
             }
         }
-        if self.open.is_some() {
+        if self.current.is_some() {
             return Some(self);
         }
         self.advance(cx, checkpoints)
@@ -320,27 +327,27 @@ impl Active {
 
     /// Starts reading the data of `window`, whose index page is loaded. A window without data is finished immediately.
     fn read_data(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut window: Box<Window>) {
-        if window.read(cx, |_, _| true) == Step::Done {
-            self.take_in(cx, checkpoints, &window);
+        if window.read(cx, |_, _| true) == WindowProgress::Done {
+            self.finish_window(cx, checkpoints, &window);
         } else {
-            self.open = Some(Open::Window(window));
+            self.current = Some(ScrubItem::Window(window));
         }
     }
 
     /// Closes a fully read `window` and adds its findings to the response.
-    fn take_in(&mut self, cx: &mut Context, checkpoints: &Checkpoints, window: &Window) {
+    fn finish_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, window: &Window) {
         window.close(cx);
-        self.damaged.extend(window.note_found(cx));
+        self.damaged.extend(window.record_damage(cx));
         self.checked += window.checked;
         cx.io.counters.blocks_scrubbed += u64::from(window.checked);
-        if let Some((home, why)) = window.home_damaged {
-            let is_mended = write_anew(cx, checkpoints, window.key, home);
+        if let Some((home, why)) = window.disk_damage {
+            let is_repaired = schedule_rewrite(cx, checkpoints, window.key, home);
             self.metadata
-                .push(damaged_index(window.key, home.place, why, is_mended));
+                .push(damaged_index(window.key, home.place, why, is_repaired));
         }
     }
 
-    fn answer(self, cx: &mut Context, next: Option<ScrubCursor>) {
+    fn respond(self, cx: &mut Context, next: Option<ScrubCursor>) {
         let reply = StoreReply::Scrubbed {
             checked: self.checked,
             damaged: self.damaged,
@@ -353,17 +360,17 @@ impl Active {
 
 /// Schedules an index page that is intact in memory but damaged on the device to be rewritten by the next checkpoint,
 /// if there is space. Returns whether it was scheduled.
-fn write_anew(cx: &mut Context, checkpoints: &Checkpoints, key: PageKey, home: Home) -> bool {
+fn schedule_rewrite(cx: &mut Context, checkpoints: &Checkpoints, key: PageKey, home: PagePointer) -> bool {
     if cx.io.failed().is_some() || cx.space.free() <= checkpoints.reserve(&cx.index, &cx.space) + 1 {
         return false;
     }
     let chunk = cx.index.chunk(key.chunk);
     let page = chunk.and_then(|chunk| chunk.pages.get(&key.page));
-    let is_there = matches!(page, Some(Page::Resident(resident)) if resident.home == Some(home));
+    let is_there = matches!(page, Some(Page::Resident(resident)) if resident.pointer == Some(home));
     if is_there {
         let mut effects = Effects::default();
         cx.index.rewrite(key, &mut effects);
-        cx.settle(effects);
+        cx.apply_effects(effects);
     }
     is_there
 }
@@ -385,21 +392,21 @@ impl MetadataCheck {
     fn read_done(&mut self, cx: &mut Context, piece: u64, result: Result<Bytes, DiskError>) -> Option<DamagedMetadata> {
         let (place, expected) = self.in_flight.remove(&piece).expect("the piece is in flight");
         let why = match result {
-            Err(error) => Why::Unreadable(error),
+            Err(error) => DamageCause::Unreadable(error),
             Ok(block) if expected.matches(&block, cx) => {
-                self.has_superblock |= matches!(expected, Expected::Superblock(_));
+                self.has_superblock |= matches!(expected, ExpectedBlock::Superblock(_));
                 return None;
             }
-            Ok(_) => Why::Mismatch,
+            Ok(_) => DamageCause::Mismatch,
         };
-        let mut is_mended = false;
+        let mut is_repaired = false;
         let kind = match expected {
-            Expected::Superblock(_) => MetadataKind::Superblock,
-            Expected::Header(_) | Expected::OtherHeader(_) => MetadataKind::CheckpointHeader,
-            Expected::Map(page, _) => {
+            ExpectedBlock::Superblock(_) => MetadataKind::Superblock,
+            ExpectedBlock::Header(_) | ExpectedBlock::OtherHeader(_) => MetadataKind::CheckpointHeader,
+            ExpectedBlock::Map(page, _) => {
                 if cx.io.failed().is_none() {
                     cx.space.map_mut().rewrite(page);
-                    is_mended = true;
+                    is_repaired = true;
                 }
                 MetadataKind::MapPage
             }
@@ -407,26 +414,26 @@ impl MetadataCheck {
         Some(DamagedMetadata {
             kind,
             place,
-            why,
-            is_mended,
+            cause: why,
+            is_repaired,
         })
     }
 }
 
-impl Expected {
+impl ExpectedBlock {
     fn matches(self, block: &[u8], cx: &Context) -> bool {
         let header = |slot| CheckpointHeader::decode(block, slot, cx.identity.device, cx.space.end()).is_some();
         match self {
-            Expected::Superblock(copy) => Superblock::decode(block)
+            ExpectedBlock::Superblock(copy) => Superblock::decode(block)
                 .is_ok_and(|superblock| superblock.identity == cx.identity && superblock.copy == copy),
-            Expected::Header(slot) => header(slot),
-            Expected::OtherHeader(slot) => header(slot) || block.iter().all(|byte| *byte == 0),
-            Expected::Map(_, crc) => crc32fast::hash(block) == crc,
+            ExpectedBlock::Header(slot) => header(slot),
+            ExpectedBlock::OtherHeader(slot) => header(slot) || block.iter().all(|byte| *byte == 0),
+            ExpectedBlock::Map(_, crc) => crc32fast::hash(block) == crc,
         }
     }
 }
 
-fn damaged_leaf(from: ChunkKey, home: Option<Home>, why: Why) -> DamagedMetadata {
+fn damaged_leaf(from: ChunkKey, home: Option<PagePointer>, why: DamageCause) -> DamagedMetadata {
     DamagedMetadata {
         kind: MetadataKind::Leaf {
             group: from.group,
@@ -434,12 +441,12 @@ fn damaged_leaf(from: ChunkKey, home: Option<Home>, why: Why) -> DamagedMetadata
             chunk: from.chunk,
         },
         place: DeviceBlock(home.map_or(0, |home| home.place)),
-        why,
-        is_mended: false,
+        cause: why,
+        is_repaired: false,
     }
 }
 
-fn damaged_index(key: PageKey, place: u64, why: Why, is_mended: bool) -> DamagedMetadata {
+fn damaged_index(key: PageKey, place: u64, why: DamageCause, is_repaired: bool) -> DamagedMetadata {
     DamagedMetadata {
         kind: MetadataKind::IndexPage {
             group: key.chunk.group,
@@ -448,7 +455,7 @@ fn damaged_index(key: PageKey, place: u64, why: Why, is_mended: bool) -> Damaged
             block: page_range(key).start(),
         },
         place: DeviceBlock(place),
-        why,
-        is_mended,
+        cause: why,
+        is_repaired,
     }
 }

@@ -22,11 +22,11 @@ use crate::store::context::Context;
 use crate::store::format::entry::Entry;
 use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::index::buffer::Buffer;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, page_of};
+use crate::store::index::chunk::{ChunkKey, Page, PageKey, PagePointer, page_of};
 use crate::store::index::leaf::LeafState;
-use crate::store::index::load::For;
-use crate::store::index::resident::Resident;
-use crate::store::index::{Index, Unknown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::resident::ResidentPage;
+use crate::store::index::{Index, MissingPart};
 use crate::store::io::Purpose;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
 use crate::store::space::{ReadNumber, SpaceMap};
@@ -40,7 +40,7 @@ pub(crate) enum Walker {
 
 /// Kind of damage found in a data block or in metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
+pub enum DamageCause {
     /// The content differs from what was written.
     Mismatch,
     /// The device returned an error for the read.
@@ -50,22 +50,22 @@ pub enum Why {
 }
 
 /// Next item in a scan of the entire index.
-enum Next {
+enum ScanTarget {
     /// An index page with per-block entries, as opposed to a uniform hole.
     Window(PageKey),
     /// No page was found within the search limit. The scan continues at this cursor.
-    Far(ScrubCursor),
+    LimitReached(ScrubCursor),
     /// The index leaf whose key range starts at this chunk must be loaded first.
-    Leaf(ChunkKey, Home),
+    Leaf(ChunkKey, PagePointer),
     /// The index leaf whose key range starts at this chunk is lost, so its chunks are unknown.
     LostLeaf(ChunkKey),
     End,
 }
 
 /// Result of trying to open a window (a point-in-time view of one index page).
-enum Opened {
+enum OpenResult {
     /// The index page no longer exists, or no view uses it.
-    Nothing,
+    Gone,
     /// The index page is lost, so its blocks are unknown.
     Lost,
     Window(Box<Window>),
@@ -80,7 +80,7 @@ pub(crate) struct Walk {
     /// Remaining budget of this request, counted in index pages and unavailable leaves.
     left: usize,
     /// Set once the scan has reached the end of the index or the limit for one request.
-    over: Option<Walked>,
+    end: Option<WalkEnd>,
 }
 
 impl Walk {
@@ -89,7 +89,7 @@ impl Walk {
             walker,
             cursor,
             left: WALK_WINDOWS_MAX,
-            over: None,
+            end: None,
         }
     }
 
@@ -101,35 +101,35 @@ impl Walk {
 
 /// Reason why an index scan has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Walked {
+pub(crate) enum WalkEnd {
     /// The end of the index was reached.
-    All,
+    Complete,
     /// The work limit for one request was reached.
-    Enough,
+    LimitReached,
 }
 
 /// Result of advancing an index scan by one item.
-pub(crate) enum Found {
+pub(crate) enum WalkItem {
     /// An opened window: the blocks of one index page. The page is either loaded or being read.
     Window(Box<Window>),
     /// An index page that is lost, so its blocks are unknown.
     LostPage(PageKey),
     /// An index leaf that is lost or unreadable, so its chunks are unknown.
-    LostLeaf(ChunkKey, Option<Home>, Why),
+    LostLeaf(ChunkKey, Option<PagePointer>, DamageCause),
     /// An index leaf is being loaded. The scan continues when the read completes.
     Loading,
-    Over(Walked),
+    End(WalkEnd),
 }
 
 /// Progress of reading a window (one index page and its data).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
-    Working,
+pub(crate) enum WindowProgress {
+    Pending,
     /// The index page is available. The data is read once the caller calls `Window::read`.
-    Indexed,
+    IndexLoaded,
     Done,
     /// The index page is damaged on the device, and there is no copy in memory.
-    IndexDamaged(Home, Why),
+    IndexDamaged(PagePointer, DamageCause),
 }
 
 /// A run of contiguous device blocks to read, with the index page slot that each belongs to.
@@ -150,14 +150,14 @@ pub(crate) struct Window {
     /// Registration as a read in progress, which keeps freed blocks from being reused while the window is open.
     number: ReadNumber,
     /// On-disk location of the index page, while the read of that page is in flight.
-    home: Option<Home>,
+    pointer: Option<PagePointer>,
     /// Entries of the index page, or `None` until the page has been read.
     entries: Option<Vec<Entry>>,
     /// Buffered changes of the index page at the time the window was opened.
     changes: Buffer,
     /// Location and kind of damage, if the index page is cached in memory but its on-disk copy is damaged.
-    pub(crate) home_damaged: Option<(Home, Why)>,
-    keep: bool,
+    pub(crate) disk_damage: Option<(PagePointer, DamageCause)>,
+    keeps_intact: bool,
     /// Data reads that have not been issued yet.
     runs: VecDeque<Run>,
     in_flight: BTreeMap<u64, Run>,
@@ -166,7 +166,7 @@ pub(crate) struct Window {
     pub(crate) checked: u32,
     /// Content of the undamaged blocks by page slot. Filled only after `keep_intact` has been called.
     pub(crate) intact: BTreeMap<u8, Bytes>,
-    pub(crate) damaged: Vec<(u8, Why)>,
+    pub(crate) damaged: Vec<(u8, DamageCause)>,
 }
 
 /// Read id used for the index page itself. Data reads use higher ids.
@@ -190,19 +190,19 @@ impl Window {
 
     /// Whether the index page's entries are available and no read of the page is in flight.
     pub(crate) fn has_index(&self) -> bool {
-        self.entries.is_some() && self.home.is_none()
+        self.entries.is_some() && self.pointer.is_none()
     }
 
     /// Whether the block in `slot` was read and found undamaged. After `keep_intact`, only some of the blocks may have
     /// been read.
-    pub(crate) fn is_whole(&self, slot: u8) -> bool {
-        let is_read = !self.keep || self.intact.contains_key(&slot);
+    pub(crate) fn is_intact(&self, slot: u8) -> bool {
+        let is_read = !self.keeps_intact || self.intact.contains_key(&slot);
         is_read && !self.entry(slot).is_damaged() && self.damaged.iter().all(|(damaged, _)| *damaged != slot)
     }
 
     /// Makes the window retain the content of the undamaged blocks that it reads from now on.
     pub(crate) fn keep_intact(&mut self) {
-        self.keep = true;
+        self.keeps_intact = true;
     }
 
     /// Plans the data reads: selects the device blocks that satisfy `wanted`, and groups them into contiguous runs in
@@ -242,8 +242,8 @@ impl Window {
             let found = block_checksum(self.key.chunk.group.volume, volume_block, &block);
             self.checked += 1;
             if found != Checksum(self.entry(*slot).checksum) {
-                self.damaged.push((*slot, Why::Mismatch));
-            } else if self.keep {
+                self.damaged.push((*slot, DamageCause::Mismatch));
+            } else if self.keeps_intact {
                 self.intact.insert(*slot, block);
             }
         }
@@ -264,7 +264,7 @@ impl Window {
             }
             Err(error) => {
                 self.checked += 1;
-                self.damaged.push((run.slots[0], Why::Unreadable(error)));
+                self.damaged.push((run.slots[0], DamageCause::Unreadable(error)));
             }
         }
     }
@@ -272,22 +272,22 @@ impl Window {
 
 impl Walk {
     /// Advances the scan and returns the next item. No item is returned twice.
-    pub(crate) fn next(&mut self, cx: &mut Context) -> Found {
+    pub(crate) fn next(&mut self, cx: &mut Context) -> WalkItem {
         loop {
-            if let Some(over) = self.over {
-                return Found::Over(over);
+            if let Some(over) = self.end {
+                return WalkItem::End(over);
             }
             if self.left == 0 {
-                return Found::Over(Walked::Enough);
+                return WalkItem::End(WalkEnd::LimitReached);
             }
             let key = match next_window(&cx.index, self.cursor) {
-                Next::End => return Found::Over(Walked::All),
-                Next::Far(cursor) => {
+                ScanTarget::End => return WalkItem::End(WalkEnd::Complete),
+                ScanTarget::LimitReached(cursor) => {
                     self.cursor = cursor;
-                    return Found::Over(Walked::Enough);
+                    return WalkItem::End(WalkEnd::LimitReached);
                 }
-                Next::Window(key) => key,
-                Next::Leaf(key, home) => match load_for_walk(cx, Unknown::Leaf(key, home)) {
+                ScanTarget::Window(key) => key,
+                ScanTarget::Leaf(key, home) => match load_for_walk(cx, MissingPart::Leaf(key, home)) {
                     Ok(_) => {
                         // Move the cursor up to this leaf. Earlier leaves may be evicted meanwhile, and a scan that
                         // returned to them might never finish.
@@ -296,43 +296,43 @@ impl Walk {
                         if (now.group, now.at) < (there.group, there.at) {
                             self.cursor = there;
                         }
-                        return Found::Loading;
+                        return WalkItem::Loading;
                     }
-                    Err(error) => return self.skip_leaf(&cx.index, key, Some(home), Why::Unreadable(error)),
+                    Err(error) => return self.skip_leaf(&cx.index, key, Some(home), DamageCause::Unreadable(error)),
                 },
-                Next::LostLeaf(key) => return self.skip_leaf(&cx.index, key, None, Why::Lost),
+                ScanTarget::LostLeaf(key) => return self.skip_leaf(&cx.index, key, None, DamageCause::Lost),
             };
-            self.cursor = behind(key);
+            self.cursor = cursor_after(key);
             self.left -= 1;
             match Window::open(cx, self.walker, key) {
-                Opened::Nothing => {}
-                Opened::Lost => return Found::LostPage(key),
-                Opened::Window(window) => return Found::Window(window),
+                OpenResult::Gone => {}
+                OpenResult::Lost => return WalkItem::LostPage(key),
+                OpenResult::Window(window) => return WalkItem::Window(window),
             }
         }
     }
 
     /// Moves the cursor past a lost or unreadable leaf, and returns that leaf as the next item.
-    fn skip_leaf(&mut self, index: &Index, from: ChunkKey, home: Option<Home>, why: Why) -> Found {
+    fn skip_leaf(&mut self, index: &Index, from: ChunkKey, home: Option<PagePointer>, why: DamageCause) -> WalkItem {
         self.left -= 1;
         match index.leaf_end(from) {
             Some(end) => self.cursor = cursor(end, 0),
-            None => self.over = Some(Walked::All),
+            None => self.end = Some(WalkEnd::Complete),
         }
-        Found::LostLeaf(from, home, why)
+        WalkItem::LostLeaf(from, home, why)
     }
 }
 
 /// Calls [`Context::load`], charging the read to the scrub I/O class.
-fn load_for_walk(cx: &mut Context, part: Unknown) -> Result<bool, DiskError> {
-    cx.io.payer = Class::Scrub;
-    let loaded = cx.load([part], For::Read);
-    cx.io.payer = Class::Guest;
+fn load_for_walk(cx: &mut Context, part: MissingPart) -> Result<bool, DiskError> {
+    cx.io.charged_class = Class::Scrub;
+    let loaded = cx.load([part], RequestKind::Read);
+    cx.io.charged_class = Class::Guest;
     loaded
 }
 
 /// Finds the first index page at or after `from` that has per-block entries.
-fn next_window(index: &Index, from: ScrubCursor) -> Next {
+fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
     let first = ChunkKey {
         group: from.group,
         chunk: from.at.chunk,
@@ -344,49 +344,50 @@ fn next_window(index: &Index, from: ScrubCursor) -> Next {
     for (from, leaf) in index.leaves().range(leaf..) {
         match leaf.state {
             LeafState::Loaded => {}
-            LeafState::OnDisk(home) => return Next::Leaf(*from, home),
-            LeafState::Broken => return Next::LostLeaf(*from),
+            LeafState::OnDisk(home) => return ScanTarget::Leaf(*from, home),
+            LeafState::Lost => return ScanTarget::LostLeaf(*from),
         }
         let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
         for (key, chunk) in chunks.filter(|(key, _)| !index.is_deleted(key)) {
             if looked == WALK_CHUNKS_MAX {
-                return Next::Far(cursor(*key, 0));
+                return ScanTarget::LimitReached(cursor(*key, 0));
             }
             looked += 1;
             let page = if *key == first { page_of(from_block) } else { 0 };
             let listed = |page: &&Page| !matches!(page, Page::Uniform(_));
             let last = PAGES_PER_CHUNK as u8 - 1;
             if let Some((page, _)) = chunk.pages.range(page..=last).find(|(_, page)| listed(page)) {
-                return Next::Window(PageKey { chunk: *key, page });
+                return ScanTarget::Window(PageKey { chunk: *key, page });
             }
         }
     }
-    Next::End
+    ScanTarget::End
 }
 
 impl Window {
     /// Opens a window on index page `key`, and starts reading that page from the device if necessary.
-    fn open(cx: &mut Context, walker: Walker, key: PageKey) -> Opened {
+    fn open(cx: &mut Context, walker: Walker, key: PageKey) -> OpenResult {
         let table = cx.index.views(key.chunk.group.volume);
         let is_read = |view: &Layer| {
-            cx.index.find(table, key.in_layer(*view)).0 == Some(key) && !cx.index.tables().is_astray(key.chunk.group)
+            cx.index.find(table, key.in_layer(*view)).0 == Some(key)
+                && !cx.index.tables().is_inconsistent(key.chunk.group)
         };
         let Some(view) = table.view_of_layer(key.chunk.layer).filter(is_read) else {
-            return Opened::Nothing;
+            return OpenResult::Gone;
         };
         let born_above = table.born_above(view);
         let chunk = cx.index.chunk(key.chunk);
-        let changes = chunk.map_or(Buffer::EMPTY, |chunk| chunk.buffer.only(key.page));
+        let changes = chunk.map_or(Buffer::EMPTY, |chunk| chunk.buffer.clone_page(key.page));
         let (entries, home) = match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
-            None | Some(Page::Uniform(_)) => return Opened::Nothing,
-            Some(Page::Broken) => return Opened::Lost,
+            None | Some(Page::Uniform(_)) => return OpenResult::Gone,
+            Some(Page::Lost) => return OpenResult::Lost,
             Some(Page::OnDisk(home)) => (None, Some(*home)),
             Some(Page::Resident(resident)) => {
                 // A page that belongs to the checkpoint in progress may not have reached the device yet.
                 let is_there = walker == Walker::Scrub && cx.index.is_stored(resident);
                 (
-                    Some(born(key, resident, &changes, born_above)),
-                    resident.home.filter(|_| is_there),
+                    Some(born_entries(key, resident, &changes, born_above)),
+                    resident.pointer.filter(|_| is_there),
                 )
             }
         };
@@ -396,11 +397,11 @@ impl Window {
             view,
             born_above,
             number: cx.space.begin_read(),
-            home,
+            pointer: home,
             entries,
             changes,
-            home_damaged: None,
-            keep: false,
+            disk_damage: None,
+            keeps_intact: false,
             runs: VecDeque::new(),
             in_flight: BTreeMap::new(),
             next_piece: INDEX_PIECE + 1,
@@ -411,37 +412,42 @@ impl Window {
         if let Some(home) = home {
             cx.io.begin_read(Purpose::Walk(walker, INDEX_PIECE), home.place, 1);
         }
-        Opened::Window(window)
+        OpenResult::Window(window)
     }
 
     /// Handles the completion of one of the window's disk reads, identified by `piece`.
-    pub(crate) fn read_done(&mut self, cx: &mut Context, piece: u64, result: Result<Bytes, DiskError>) -> Step {
+    pub(crate) fn read_done(
+        &mut self,
+        cx: &mut Context,
+        piece: u64,
+        result: Result<Bytes, DiskError>,
+    ) -> WindowProgress {
         if piece != INDEX_PIECE {
             self.run_done(piece, result);
             return self.send_reads(cx);
         }
-        let home = self.home.take().expect("the index page was being read");
+        let home = self.pointer.take().expect("the index page was being read");
         let page = match result {
-            Ok(block) => Resident::decode(&block, home, self.key.page, cx.space.end()).ok_or(Why::Mismatch),
-            Err(error) => Err(Why::Unreadable(error)),
+            Ok(block) => ResidentPage::decode(&block, home, self.key.page, cx.space.end()).ok_or(DamageCause::Mismatch),
+            Err(error) => Err(DamageCause::Unreadable(error)),
         };
         match (&mut self.entries, page) {
             (Some(_), Ok(_)) => {}
-            (Some(_), Err(why)) => self.home_damaged = Some((home, why)),
-            (entries, Ok(page)) => *entries = Some(born(self.key, &page, &self.changes, self.born_above)),
-            (None, Err(why)) => return Step::IndexDamaged(home, why),
+            (Some(_), Err(why)) => self.disk_damage = Some((home, why)),
+            (entries, Ok(page)) => *entries = Some(born_entries(self.key, &page, &self.changes, self.born_above)),
+            (None, Err(why)) => return WindowProgress::IndexDamaged(home, why),
         }
-        Step::Indexed
+        WindowProgress::IndexLoaded
     }
 
     /// Starts reading the window's data blocks whose device location satisfies `wanted`. The index page must be loaded.
-    pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> Step {
+    pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> WindowProgress {
         self.plan(|place| wanted(&cx.space, place));
         self.send_reads(cx)
     }
 
     /// Issues pending data reads, up to the queue depth `walk_reads_in_flight`.
-    fn send_reads(&mut self, cx: &mut Context) -> Step {
+    fn send_reads(&mut self, cx: &mut Context) -> WindowProgress {
         while self.in_flight.len() < cx.limits.walk_reads_in_flight {
             let Some(run) = self.runs.pop_front() else { break };
             let piece = self.next_piece;
@@ -451,16 +457,16 @@ impl Window {
             self.in_flight.insert(piece, run);
         }
         if self.in_flight.is_empty() {
-            Step::Done
+            WindowProgress::Done
         } else {
-            Step::Working
+            WindowProgress::Pending
         }
     }
 
     /// Closes the window, so that blocks freed while it was open can be reused. No read of the window may be in flight.
     pub(crate) fn close(&self, cx: &mut Context) {
         assert!(
-            self.in_flight.is_empty() && self.home.is_none(),
+            self.in_flight.is_empty() && self.pointer.is_none(),
             "{:?} is being read",
             self.key
         );
@@ -469,14 +475,14 @@ impl Window {
 
     /// Records the window's damaged blocks in the index and returns them. Clears the damage mark of blocks that were
     /// read successfully.
-    pub(crate) fn note_found(&self, cx: &mut Context) -> Vec<DamagedBlock> {
+    pub(crate) fn record_damage(&self, cx: &mut Context) -> Vec<DamagedBlock> {
         let mut found = Vec::new();
         let key = self.key.chunk.in_layer(self.view);
         let first = self.range().start();
         let lost = (0u8..=255).zip(self.entries());
         let lost = lost
             .filter(|(_, entry)| entry.is_damaged())
-            .map(|(slot, _)| (slot, Why::Lost));
+            .map(|(slot, _)| (slot, DamageCause::Lost));
         for (slot, why) in self.damaged.iter().copied().chain(lost) {
             let block = first + u32::from(slot);
             let entry = self.entry(slot);
@@ -494,13 +500,13 @@ impl Window {
                 chunk: key.chunk,
                 block,
                 version: entry.version(),
-                why,
+                cause: why,
             });
         }
         // A sector that failed earlier may have become readable again.
         let known: Vec<u32> = cx.index.damaged_in(key, first..first + PAGE_ENTRIES).collect();
         for block in known {
-            if self.is_whole((block - first) as u8) {
+            if self.is_intact((block - first) as u8) {
                 cx.index.note_intact(key, block);
             }
         }
@@ -509,7 +515,7 @@ impl Window {
 }
 
 /// Returns the entries of `page` with `changes` applied, blanking the inherited ones (versions not above `above`).
-fn born(key: PageKey, page: &Resident, changes: &Buffer, above: Version) -> Vec<Entry> {
+fn born_entries(key: PageKey, page: &ResidentPage, changes: &Buffer, above: Version) -> Vec<Entry> {
     let merged = changes.merged(key.page, page);
     merged.entries.iter().map(|entry| entry.if_above(above)).collect()
 }
@@ -521,10 +527,10 @@ pub(crate) fn page_range(key: PageKey) -> BlockRange {
 }
 
 /// Returns the cursor just past index page `key`.
-fn behind(key: PageKey) -> ScrubCursor {
+fn cursor_after(key: PageKey) -> ScrubCursor {
     ScrubCursor {
         group: key.chunk.group,
-        at: Cursor::behind(key.chunk.layer, &page_range(key)),
+        at: Cursor::after(key.chunk.layer, &page_range(key)),
     }
 }
 

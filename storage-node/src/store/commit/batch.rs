@@ -15,19 +15,19 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use crate::store::Few;
+use crate::store::InlineVec;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket};
 use crate::store::background::compaction::Compaction;
-use crate::store::background::merge::Merges;
+use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::LogPosition;
 use crate::store::commit::checkpoint::Checkpoints;
-use crate::store::commit::plan::{Building, Draft, Planner, Queued, Verdict, check_request, pages_for};
+use crate::store::commit::plan::{BatchBuilder, Draft, Planner, QueuedRequest, Verdict, check_request, pages_for};
 use crate::store::context::Context;
-use crate::store::format::entry::{Entry, Hole, Uniform};
+use crate::store::format::entry::{Entry, Hole, UniformHole};
 use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body_capacity};
 use crate::store::index::Effects;
-use crate::store::index::load::{For, PendingRecords};
+use crate::store::index::load::{PendingRecords, RequestKind};
 use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::LONG_WRITE_PART;
 use crate::store::status::Counters;
@@ -35,7 +35,7 @@ use crate::store::status::Counters;
 /// Write side of the log: the queue of requests waiting for a batch, and the batch in flight.
 #[derive(Debug)]
 pub(crate) struct Log {
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedRequest>,
     batch: Option<Batch>,
     /// The last durable commit.
     position: LogPosition,
@@ -43,7 +43,7 @@ pub(crate) struct Log {
     recovered: u64,
     /// Time at which to write an empty batch. Its presence proves to recovery that the preceding batch was durable.
     confirm_at: Option<Time>,
-    pub(crate) merges: Merges,
+    pub(crate) merges: MergeState,
 }
 
 /// A batch in flight.
@@ -63,7 +63,7 @@ struct Batch {
 }
 
 /// A batch that is durable and applied to the index, but whose requests have not received their responses yet.
-pub(crate) struct Durable {
+pub(crate) struct DurableBatch {
     requests: Vec<(Ticket, Time)>,
     written_at: Time,
     flushing_since: Option<Time>,
@@ -77,7 +77,7 @@ impl Log {
             position,
             recovered: position.seq,
             confirm_at: None,
-            merges: Merges::default(),
+            merges: MergeState::default(),
         }
     }
 
@@ -117,7 +117,7 @@ impl Log {
         if let Err(error) = check_request(&request) {
             return cx.io.fail(ticket, error);
         }
-        self.queue.push_back(Queued {
+        self.queue.push_back(QueuedRequest {
             ticket,
             since: now,
             request,
@@ -135,12 +135,12 @@ impl Log {
         compaction: &mut Compaction,
         reclaim: &mut Reclaim,
     ) {
-        cx.index.unpin(For::Write);
+        cx.index.unpin(RequestKind::Write);
         let mut building = self.take_requests(now, cx, checkpoints, reclaim);
         compaction.add_to_batch(cx, checkpoints, &mut building);
         reclaim.add_to_batch(cx, checkpoints, &mut building);
         self.merges.add_to_batch(cx, checkpoints, &mut building);
-        cx.index.forget_failed(For::Write);
+        cx.index.clear_load_errors(RequestKind::Write);
         if !building.drafts.is_empty() {
             return self.send(now, cx, checkpoints, building);
         }
@@ -157,9 +157,9 @@ impl Log {
         cx: &mut Context,
         checkpoints: &mut Checkpoints,
         reclaim: &mut Reclaim,
-    ) -> Building {
+    ) -> BatchBuilder {
         let looked_at = self.queue.len().min(cx.limits.batch_requests_max);
-        let mut building = Building::with_capacity(looked_at);
+        let mut building = BatchBuilder::with_capacity(looked_at);
         let mut kept = Vec::new();
         for _ in 0..looked_at {
             let mut queued = self.queue.pop_front().expect("counted above");
@@ -171,24 +171,24 @@ impl Log {
                 reclaim,
                 merges,
             };
-            match planner.judge(&building, &mut queued) {
+            match planner.evaluate(&building, &mut queued) {
                 Verdict::Wait => {
                     building.keep_order(&queued.request);
                     kept.push(queued);
                 }
-                Verdict::Full => {
+                Verdict::BatchFull => {
                     self.queue.push_front(queued);
                     break;
                 }
-                Verdict::Answer(Ok(())) => {
+                Verdict::Respond(Ok(())) => {
                     cx.io.counters.superseded += 1;
-                    self.answer_superseded(now, cx, queued.ticket, queued.since);
+                    self.respond_superseded(now, cx, queued.ticket, queued.since);
                 }
-                Verdict::Answer(Err(error)) => cx.io.fail(queued.ticket, error),
-                Verdict::Take(plan) => building.take(queued, plan),
+                Verdict::Respond(Err(error)) => cx.io.fail(queued.ticket, error),
+                Verdict::Accept(plan) => building.add_request(queued, plan),
             }
         }
-        cx.io.payer = Class::Guest;
+        cx.io.charged_class = Class::Guest;
         kept.into_iter().rev().for_each(|queued| self.queue.push_front(queued));
         building
     }
@@ -210,7 +210,7 @@ impl Log {
 
     /// Sends an empty batch, which contains only a marker record.
     fn send_marker(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, kind: MarkerKind) {
-        let mut building = Building::default();
+        let mut building = BatchBuilder::default();
         building.drafts.push(Draft::Ready(Record::Marker {
             kind,
             recovered: self.recovered,
@@ -219,20 +219,20 @@ impl Log {
     }
 
     /// Allocates device blocks for the batch, encodes its record, and issues its writes.
-    fn send(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, building: Building) {
+    fn send(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, building: BatchBuilder) {
         self.confirm_at = None;
         let freed_early = cx.limits.planted.is(Planted::ReuseTooEarly) && free_early(cx, &building.drafts);
         let bytes: usize = building.drafts.iter().map(Draft::record_bytes).sum();
         let pages = pages_for(bytes);
         let mut places = vec![cx.space.next()];
-        let mut extents = take_for_batch(cx, pages as u32 - 1, &building);
+        let mut extents = allocate_for_batch(cx, pages as u32 - 1, &building);
         (1..pages).for_each(|_| places.push(extents.take(1)[0].place));
         let (records, data) = place_drafts(building.drafts, &mut extents);
 
         // Data split over several extents may have made the record longer than estimated.
         let bytes = records.iter().map(Record::encoded_bytes).sum();
         while body_capacity(places.len()) < bytes {
-            places.push(cx.space.take(1).place);
+            places.push(cx.space.allocate(1).place);
         }
         let header = BatchHeader {
             device: cx.identity.device,
@@ -282,14 +282,14 @@ impl Log {
         cx.io.begin_flush(Purpose::BatchFlush);
         if cx.limits.planted.is(Planted::AckBeforeFlush) {
             for (ticket, since) in std::mem::take(&mut batch.requests) {
-                self.answer_superseded(now, cx, ticket, since);
+                self.respond_superseded(now, cx, ticket, since);
             }
         }
         false
     }
 
     /// Applies the batch in flight to the index. Called once the batch is durable.
-    pub(crate) fn apply(&mut self, now: Time, cx: &mut Context, checkpoints: &mut Checkpoints) -> Durable {
+    pub(crate) fn apply(&mut self, now: Time, cx: &mut Context, checkpoints: &mut Checkpoints) -> DurableBatch {
         let batch = self.batch.take().expect("a batch was in flight");
         cx.io.counters.batches += 1;
         self.position = batch.log;
@@ -297,17 +297,17 @@ impl Log {
         let records = batch.records.records();
         let mut effects = Effects::with_capacity(batch.blocks as usize);
         records.iter().for_each(|record| cx.index.apply(record, &mut effects));
-        cx.index.pack_opened(cx.limits.open_pages_max());
+        cx.index.pack_oldest(cx.limits.open_pages_max());
         count_buffered(records, &mut cx.io.counters);
         if batch.freed_early {
             effects.freed.clear();
         }
-        cx.io.counters.blocks_mended += cx.index.note_mended(records);
-        cx.settle(effects);
+        cx.io.counters.blocks_repaired += cx.index.note_repaired(records);
+        cx.apply_effects(effects);
         if !matches!(records, [Record::Marker { .. }]) {
             self.confirm_at = Some(now + cx.limits.confirm_after);
         }
-        Durable {
+        DurableBatch {
             requests: batch.requests,
             written_at: batch.written_at,
             flushing_since: batch.flushing_since,
@@ -315,7 +315,7 @@ impl Log {
     }
 
     /// Queues the responses to the requests of a durable, applied batch.
-    pub(crate) fn answer(&self, now: Time, cx: &mut Context, batch: Durable) {
+    pub(crate) fn respond(&self, now: Time, cx: &mut Context, batch: DurableBatch) {
         let flushed_since = batch.flushing_since.unwrap_or(now);
         for (ticket, since) in batch.requests {
             let reply = StoreReply::Durable {
@@ -329,7 +329,7 @@ impl Log {
     }
 
     /// Responds with success to a request that needs no write, because its change or a newer one is already durable.
-    fn answer_superseded(&self, now: Time, cx: &mut Context, ticket: Ticket, since: Time) {
+    fn respond_superseded(&self, now: Time, cx: &mut Context, ticket: Ticket, since: Time) {
         let reply = StoreReply::Durable {
             commit: CommitSeq(self.position.seq),
             queue_us: micros(now, since),
@@ -358,16 +358,16 @@ fn count_buffered(records: &[Record], counters: &mut Counters) {
 }
 
 /// Allocates the device blocks of a batch: first `pages` additional record pages, then the data blocks.
-fn take_for_batch(cx: &mut Context, pages: u32, building: &Building) -> Extents {
+fn allocate_for_batch(cx: &mut Context, pages: u32, building: &BatchBuilder) -> Extents {
     let long_min = (cx.limits.region_blocks / LONG_WRITE_PART).max(4);
-    let has_long = building.blocks >= long_min && cx.space.spares_long_runs();
-    let mut extents = Few::new();
+    let has_long = building.blocks >= long_min && cx.space.reserves_long_runs();
+    let mut extents = InlineVec::new();
     let mut take = |mut left: u32, is_long: bool| {
         while left > 0 {
             let extent = if is_long {
-                cx.space.take_long(left)
+                cx.space.allocate_long(left)
             } else {
-                cx.space.take(left)
+                cx.space.allocate(left)
             };
             left -= extent.count;
             extents.push(extent);
@@ -411,7 +411,7 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
             Draft::Ready(_) | Draft::Data { is_buffered: true, .. } => return false,
             Draft::Data { at, .. } | Draft::Copy { at, .. } => at,
         };
-        let shown = cx.index.shown(at).expect("the batch was planned");
+        let shown = cx.index.visible_entries(at).expect("the batch was planned");
         let places: Vec<u64> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
         drop(shown);
         places.iter().for_each(|place| cx.space.allocator.release(*place));
@@ -423,17 +423,17 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
 /// Extents allocated for a batch, to be consumed in order.
 struct Extents {
     /// Remaining extents in reverse order, so that the next one is the last element.
-    left: Few<Extent>,
+    left: InlineVec<Extent>,
 }
 
 impl Extents {
-    fn new(mut extents: Few<Extent>) -> Extents {
+    fn new(mut extents: InlineVec<Extent>) -> Extents {
         extents.reverse();
         Extents { left: extents }
     }
 
-    fn take(&mut self, mut count: u32) -> Few<Extent> {
-        let mut taken = Few::new();
+    fn take(&mut self, mut count: u32) -> InlineVec<Extent> {
+        let mut taken = InlineVec::new();
         while count > 0 {
             let front = self.left.last_mut().expect("the batch's blocks were counted");
             let piece = Extent {
@@ -454,8 +454,8 @@ impl Extents {
 
 /// Assigns device blocks from `extents` to each draft. Returns the finished records, and each data buffer with its
 /// destination block.
-fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<(u64, Bytes)>) {
-    let mut data = Few::with_capacity(drafts.len());
+fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, InlineVec<(u64, Bytes)>) {
+    let mut data = InlineVec::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
     for draft in drafts {
         let taken = extents.take(draft.blocks());
@@ -498,10 +498,10 @@ fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<
 }
 
 fn hole_entry(hole: Hole, version: Version) -> Entry {
-    Uniform { hole, version }.entry()
+    UniformHole { hole, version }.entry()
 }
 
-fn place_bytes(data: &mut Few<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
+fn place_bytes(data: &mut InlineVec<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
     let mut bytes = align(bytes);
     for extent in extents {
         data.push((extent.place, bytes.split_to(extent.count as usize * BLOCK_BYTES)));

@@ -19,12 +19,12 @@ use crate::store::format::checkpoint_header::CheckpointHeader;
 use crate::store::format::directory::{DirectoryWriter, blocks_max, recent_blocks_max};
 use crate::store::format::record::{Extent, take_first};
 use crate::store::index::Index;
-use crate::store::index::chunk::{ChunkKey, Home};
+use crate::store::index::chunk::{ChunkKey, PagePointer};
 use crate::store::index::freeze::LeafRef;
 use crate::store::io::Purpose;
 use crate::store::limits::{LOG_STRETCH_MAX, RECORD_PAGES_MAX};
 use crate::store::space::SpaceMap;
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::map::{MapPage, MapPointer};
 
 /// A checkpoint being written.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ struct Checkpoint {
     /// Device blocks allocated for the index leaves that this checkpoint has yet to write.
     leaf_places: VecDeque<Extent>,
     /// On-disk location of each index leaf that this checkpoint has written, by the leaf's first key.
-    homes: BTreeMap<ChunkKey, Home>,
+    leaf_pointers: BTreeMap<ChunkKey, PagePointer>,
     writer: DirectoryWriter,
     /// Extra root blocks for the list of recent changes, beyond the space that is reserved for every checkpoint.
     spare_blocks: u64,
@@ -45,7 +45,7 @@ struct Checkpoint {
     /// Encoded free-space map blocks that have no device location yet: complete map pages (`Some`) and journal blocks
     /// (`None`).
     map_pages: Vec<(Option<MapPage>, Bytes)>,
-    to_write: VecDeque<ToWrite>,
+    to_write: VecDeque<QueuedBlock>,
     in_flight: usize,
     blocks: u64,
     /// Metadata blocks that the previous checkpoint uses and this one does not.
@@ -54,11 +54,11 @@ struct Checkpoint {
 
 /// An encoded checkpoint block that is queued for writing.
 #[derive(Debug)]
-struct ToWrite {
+struct QueuedBlock {
     place: u64,
     block: Bytes,
     /// Whether this block must start a new write, rather than be coalesced with the blocks queued before it.
-    apart: bool,
+    starts_new_write: bool,
 }
 
 /// Stage of writing a checkpoint. Each stage depends on the results of the earlier ones.
@@ -69,7 +69,7 @@ enum Stage {
     Map,
     /// Restating the state of some free-space map pages in the map's journal, so that old journal blocks can be
     /// dropped.
-    Restate,
+    Rejournal,
     /// Encoding the root's list of index leaves, continuing at this key.
     ListLeaves(ChunkKey),
     /// Encoding the root's list of free-space map journal blocks, continuing at this position.
@@ -77,14 +77,14 @@ enum Stage {
     /// Everything is encoded; waiting for the writes to complete.
     Writing,
     /// All blocks are written; the flush and then the header write remain.
-    Ending,
+    Committing,
 }
 
 /// Checkpoint manager: decides when to start a checkpoint, writes it, and tracks the blocks that checkpoints keep
 /// allocated.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
-    written: Option<Box<Checkpoint>>,
+    in_progress: Option<Box<Checkpoint>>,
     /// Sequence number of the last durable checkpoint.
     sequence: u64,
     /// Last commit covered by the last durable checkpoint.
@@ -99,7 +99,7 @@ pub(crate) struct Checkpoints {
     /// Number of log pages written since the last checkpoint started.
     log_pages_since: u64,
     /// Whether only one checkpoint exists on the device, because opening has erased the other header slot.
-    is_alone: bool,
+    has_single_checkpoint: bool,
     /// Whether a request is waiting for the space that a checkpoint frees.
     wanted_for_space: bool,
     /// Whether a checkpoint is needed because the index exceeds its memory limit, largely with dirty parts that cannot
@@ -112,7 +112,7 @@ pub(crate) struct Checkpoints {
     pages_read: usize,
     /// Timer for a checkpoint whose only purpose is to persist raised stable watermarks. Any other checkpoint cancels
     /// it.
-    stable_due: Option<StableDue>,
+    stable_due: Option<StableTimer>,
     /// Number of blocks that the last checkpoint wrote.
     last_blocks: u64,
     /// Whether a checkpoint is needed now to persist stable watermarks, because `stable_due` has expired or the device
@@ -122,7 +122,7 @@ pub(crate) struct Checkpoints {
 
 /// Timer for the next decision on whether raised stable watermarks justify a checkpoint of their own.
 #[derive(Clone, Copy, Debug)]
-struct StableDue {
+struct StableTimer {
     at: Time,
     /// Number of the waiting period that ends at `at`, starting from 1.
     period: u64,
@@ -132,7 +132,7 @@ struct StableDue {
 
 /// The checkpoint from which recovery has opened the device.
 #[derive(Debug)]
-pub(crate) struct FoundCheckpoint {
+pub(crate) struct RecoveredCheckpoint {
     pub(crate) sequence: u64,
     /// Last commit covered by the checkpoint.
     pub(crate) covered: u64,
@@ -156,10 +156,10 @@ const MAP_PAGES_TOGETHER: usize = CHECKPOINT_WRITE_BLOCKS_MAX / 2;
 const LIST_STEP: usize = 128;
 
 impl Checkpoints {
-    pub(crate) fn new(found: FoundCheckpoint) -> Checkpoints {
+    pub(crate) fn new(found: RecoveredCheckpoint) -> Checkpoints {
         let log_page_count = found.log_pages.iter().map(|(_, pages)| pages.len() as u64).sum();
         Checkpoints {
-            written: None,
+            in_progress: None,
             sequence: found.sequence,
             covered: found.covered,
             directory: found.directory,
@@ -167,7 +167,7 @@ impl Checkpoints {
             log_pages: found.log_pages.into(),
             log_page_count,
             log_pages_since: log_page_count,
-            is_alone: true,
+            has_single_checkpoint: true,
             wanted_for_space: false,
             wanted_for_memory: false,
             wanted_commit: 0,
@@ -205,7 +205,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint is in progress.
     pub(crate) fn is_writing(&self) -> bool {
-        self.written.is_some()
+        self.in_progress.is_some()
     }
 
     /// Returns the number of blocks that must stay free so that the log, the checkpoint in progress and the next
@@ -222,7 +222,7 @@ impl Checkpoints {
     /// Returns the number of free blocks beyond the log and checkpoint reserve, including blocks of a sparse file that
     /// are yet to be preallocated.
     pub(crate) fn spare_blocks(&self, cx: &Context) -> u64 {
-        (cx.space.free() + cx.space.to_be_promised()).saturating_sub(self.reserve(&cx.index, &cx.space))
+        (cx.space.free() + cx.space.expected_prealloc()).saturating_sub(self.reserve(&cx.index, &cx.space))
     }
 
     /// Whether enough of the log and checkpoint reserve is free to open the device. Allows for a few log blocks being
@@ -238,7 +238,7 @@ impl Checkpoints {
 
     /// Returns the number of reserved blocks that must be allocatable without loading a free-space map page; see
     /// `space/paging.rs`.
-    pub(crate) fn needs_at_hand(&self, index: &Index, space: &SpaceMap) -> u64 {
+    pub(crate) fn resident_reserve(&self, index: &Index, space: &SpaceMap) -> u64 {
         self.blocks_with_map(index, space, space.map_blocks_next()) + LOG_RESERVE_BLOCKS
     }
 
@@ -249,19 +249,19 @@ impl Checkpoints {
         let changed = parts.pages_dirty + parts.leaves_dirty;
         let map = map_next + self.map_blocks_left(space);
         let root = 2 * blocks_max(index, space.map().journal_blocks_max());
-        let spare = self.written.as_ref().map_or(0, |written| written.spare_blocks);
+        let spare = self.in_progress.as_ref().map_or(0, |written| written.spare_blocks);
         changed as u64 + map + root + spare
     }
 
     /// Returns the number of blocks that the checkpoint in progress still needs for the free-space map.
     fn map_blocks_left(&self, space: &SpaceMap) -> u64 {
-        let waiting = self.written.as_ref().map_or(0, |written| written.map_pages.len());
+        let waiting = self.in_progress.as_ref().map_or(0, |written| written.map_pages.len());
         2 * waiting as u64 + space.map_blocks_left()
     }
 
     /// Returns the number of blocks that the checkpoint in progress and the next two will free.
     pub(crate) fn to_be_freed(&self, space: &SpaceMap) -> u64 {
-        let written = self.written.as_ref().map_or(0, |written| written.stale.len());
+        let written = self.in_progress.as_ref().map_or(0, |written| written.stale.len());
         // Map pages that the current checkpoint has yet to write will free as many blocks as they take. Without
         // counting them, a full device would refuse requests that only need to wait for the checkpoint to finish.
         let metadata = (space.stale().len() + self.held.len() + written) as u64;
@@ -269,7 +269,7 @@ impl Checkpoints {
     }
 
     /// Requests a checkpoint, because a request is waiting for the space that it frees.
-    pub(crate) fn want_for_space(&mut self) {
+    pub(crate) fn request_for_space(&mut self) {
         self.wanted_for_space = true;
     }
 
@@ -280,7 +280,7 @@ impl Checkpoints {
     }
 
     /// Requests a checkpoint that covers the durable commit `commit`.
-    pub(crate) fn want_up_to(&mut self, commit: u64) {
+    pub(crate) fn request_up_to(&mut self, commit: u64) {
         self.wanted_commit = commit;
     }
 
@@ -288,7 +288,7 @@ impl Checkpoints {
     /// the device reports the watermarks of its last checkpoint, and replicas are compared from there. A busy device
     /// waits longer the more its checkpoints cost; otherwise a large device would write more for checkpoints than for
     /// its guests.
-    pub(crate) fn watch_stables(&mut self, now: Time, cx: &Context) {
+    pub(crate) fn schedule_for_stables(&mut self, now: Time, cx: &Context) {
         let is_waiting = self.stable_due.is_some_and(|due| due.at > now);
         if is_waiting || self.wanted_for_stable || !cx.index.recent().has_new_stable() {
             return;
@@ -299,21 +299,21 @@ impl Checkpoints {
             let is_idle = self.log_pages_since <= due.log_pages + 1;
             is_idle || self.last_blocks <= due.period * cx.limits.stable_checkpoint_blocks
         });
-        self.stable_due = (!self.wanted_for_stable).then(|| StableDue {
+        self.stable_due = (!self.wanted_for_stable).then(|| StableTimer {
             at: now + cx.limits.stable_checkpoint_after,
             period: ended.map_or(1, |due| due.period + 1),
             log_pages: self.log_pages_since,
         });
     }
 
-    /// Returns the time at which [`Checkpoints::watch_stables`] must next be called, if any.
+    /// Returns the time at which [`Checkpoints::schedule_for_stables`] must next be called, if any.
     pub(crate) fn stable_due(&self) -> Option<Time> {
         self.stable_due.map(|due| due.at)
     }
 
     /// Requests a checkpoint of the latest stable watermarks before the device is closed. Returns whether such a
     /// checkpoint is durable.
-    pub(crate) fn want_stables(&mut self, cx: &Context) -> bool {
+    pub(crate) fn request_for_stables(&mut self, cx: &Context) -> bool {
         self.wanted_for_stable |= cx.index.recent().has_new_stable();
         !self.wanted_for_stable && !self.is_writing()
     }
@@ -334,7 +334,7 @@ impl Checkpoints {
             || (log_pages > 0 && cx.space.free() < self.reserve(&cx.index, &cx.space))
             || parts.blocks_dirty.max(parts.leaves_dirty) >= cx.limits.dirty_pages_max()
             || cx.index.dirty_memory() >= cx.limits.unstored_memory_max() / 2
-            || self.is_alone
+            || self.has_single_checkpoint
             || cx.space.wants_checkpoint(&cx.limits)
             || self.wanted_for_space
             || self.wanted_for_memory
@@ -345,10 +345,10 @@ impl Checkpoints {
 
     /// Whether index changes must wait for the checkpoint in progress to finish. This backpressure bounds memory: dirty
     /// pages stay in memory until the next checkpoint, and a slow device may commit many batches during one checkpoint.
-    pub(crate) fn is_late(&self, cx: &Context) -> bool {
+    pub(crate) fn needs_backpressure(&self, cx: &Context) -> bool {
         let is_much = cx.index.unstored_blocks() >= 3 * cx.limits.dirty_pages_max()
             || cx.index.unstored_memory() >= cx.limits.unstored_memory_max();
-        self.written.is_some() && is_much
+        self.in_progress.is_some() && is_much
     }
 
     /// Records that the batch `commit` is durable and occupies the log pages `record_pages`.
@@ -360,8 +360,8 @@ impl Checkpoints {
     }
 
     /// Starts a checkpoint as of log position `log` if one is due. No batch may be in flight.
-    pub(crate) fn consider(&mut self, cx: &mut Context, log: LogPosition) {
-        if self.written.is_some() || !self.is_wanted(cx) {
+    pub(crate) fn maybe_start(&mut self, cx: &mut Context, log: LogPosition) {
+        if self.in_progress.is_some() || !self.is_wanted(cx) {
             return;
         }
         // On a full device there may be no space for this checkpoint until in-flight reads release the blocks that
@@ -378,8 +378,8 @@ impl Checkpoints {
         let (recent, spare_blocks) = self.store_recent(cx);
         let parts = cx.index.parts();
         let page_blocks = cx.index.dirty_blocks();
-        let page_places = take_metadata(&mut cx.space, page_blocks.len());
-        let leaf_places = take_metadata(&mut cx.space, parts.leaves_dirty);
+        let page_places = allocate_metadata(&mut cx.space, page_blocks.len());
+        let leaf_places = allocate_metadata(&mut cx.space, parts.leaves_dirty);
         let places = page_places.iter().flat_map(|extent| extent.places());
         cx.space.mark_index(places);
         cx.space.map_mut().freeze();
@@ -407,12 +407,12 @@ impl Checkpoints {
             index_blocks: cx.space.index_blocks(),
             used_end: cx.space.used_end(&cx.limits),
         };
-        self.written = Some(Box::new(Checkpoint {
+        self.in_progress = Some(Box::new(Checkpoint {
             header,
             stage: Stage::Pages,
             leaf_places: leaf_places.into(),
 
-            homes: BTreeMap::new(),
+            leaf_pointers: BTreeMap::new(),
             writer,
             spare_blocks: spare_blocks.unwrap_or(0),
             directory: Vec::new(),
@@ -428,7 +428,7 @@ impl Checkpoints {
     /// Allocates and encodes blocks for the new entries in the list of recent changes. Returns these blocks and the
     /// maximum number of root blocks that the list takes. A nearly full device omits the list (`None`), which only
     /// slows down the comparison with other replicas after a restart.
-    fn store_recent(&self, cx: &mut Context) -> (VecDeque<ToWrite>, Option<u64>) {
+    fn store_recent(&self, cx: &mut Context) -> (VecDeque<QueuedBlock>, Option<u64>) {
         // Move the list's blocks out of the regions that compaction is clearing.
         cx.index
             .recent_mut()
@@ -438,15 +438,19 @@ impl Checkpoints {
         let others = self.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;
         let has_room = cx.space.free()
             >= others + u64::from(cx.limits.batch_blocks_max) + 2 * (blocks as u64 + in_root)
-            && cx.space.want_at_hand(blocks as u64 + in_root);
+            && cx.space.request_available(blocks as u64 + in_root);
         let mut to_write = VecDeque::new();
         if has_room {
-            let places = take_metadata(&mut cx.space, blocks);
+            let places = allocate_metadata(&mut cx.space, blocks);
             let blocks = cx.index.recent_mut().store(places.iter().flat_map(|run| run.places()));
             let apart = false;
-            to_write.extend(blocks.into_iter().map(|(place, block)| ToWrite { place, block, apart }));
+            to_write.extend(blocks.into_iter().map(|(place, block)| QueuedBlock {
+                place,
+                block,
+                starts_new_write: apart,
+            }));
         } else {
-            cx.index.recent_mut().give_up_blocks();
+            cx.index.recent_mut().release_blocks();
         }
         cx.space.add_stale(cx.index.recent_mut().take_stale());
         (to_write, has_room.then_some(in_root))
@@ -455,7 +459,7 @@ impl Checkpoints {
     /// Advances the checkpoint in progress: encodes a few blocks and writes them, up to the queue depth
     /// `checkpoint_writes_in_flight`.
     pub(crate) fn advance(&mut self, cx: &mut Context) {
-        let Some(checkpoint) = &mut self.written else {
+        let Some(checkpoint) = &mut self.in_progress else {
             return;
         };
         let mut steps = cx.limits.checkpoint_step_blocks;
@@ -465,7 +469,7 @@ impl Checkpoints {
             }
             let Some((place, buffers)) = checkpoint.next_write() else {
                 // The encoding steps produced nothing to write, or the checkpoint is fully encoded.
-                if steps == 0 && checkpoint.in_flight == 0 && checkpoint.stage != Stage::Ending {
+                if steps == 0 && checkpoint.in_flight == 0 && checkpoint.stage != Stage::Committing {
                     steps = 1;
                     continue;
                 }
@@ -477,7 +481,7 @@ impl Checkpoints {
         let is_written =
             checkpoint.stage == Stage::Writing && checkpoint.in_flight == 0 && checkpoint.to_write.is_empty();
         if is_written {
-            checkpoint.stage = Stage::Ending;
+            checkpoint.stage = Stage::Committing;
             if cx.has_volatile_cache {
                 cx.io.begin_flush(Purpose::CheckpointFlush);
             } else {
@@ -486,17 +490,17 @@ impl Checkpoints {
         }
     }
 
-    fn being_written(&mut self) -> &mut Checkpoint {
-        self.written.as_mut().expect("a checkpoint is being written")
+    fn in_progress_mut(&mut self) -> &mut Checkpoint {
+        self.in_progress.as_mut().expect("a checkpoint is being written")
     }
 
     pub(crate) fn write_done(&mut self) {
-        self.being_written().in_flight -= 1;
+        self.in_progress_mut().in_flight -= 1;
     }
 
     /// Writes the checkpoint header. Called once all blocks that the header refers to are durable.
     pub(crate) fn flushed(&mut self, cx: &mut Context) {
-        let header = self.being_written().header;
+        let header = self.in_progress_mut().header;
         let place = header.slot().place().0;
         cx.io.begin_write(Purpose::HeaderWrite, place, vec![header.encode()]);
     }
@@ -504,7 +508,7 @@ impl Checkpoints {
     /// Completes the checkpoint once its header is durable, and frees the metadata and log pages that neither of the
     /// two remaining checkpoints needs.
     pub(crate) fn durable(&mut self, cx: &mut Context) {
-        let checkpoint = *self.written.take().expect("a checkpoint was being written");
+        let checkpoint = *self.in_progress.take().expect("a checkpoint was being written");
         let mut free = std::mem::replace(&mut self.held, checkpoint.stale);
         while self.log_pages.front().is_some_and(|(seq, _)| *seq <= self.covered) {
             let (_, pages) = self.log_pages.pop_front().expect("it has a front");
@@ -514,7 +518,7 @@ impl Checkpoints {
         self.sequence = checkpoint.header.sequence;
         self.covered = checkpoint.header.covered;
         self.directory = checkpoint.directory;
-        self.is_alone = false;
+        self.has_single_checkpoint = false;
         self.last_blocks = checkpoint.blocks;
         cx.index.checkpoint_stored();
         cx.space.map_mut().checkpoint_stored();
@@ -525,16 +529,16 @@ impl Checkpoints {
 
     /// Abandons the checkpoint in progress after a device write error has stopped the store.
     pub(crate) fn stop(&mut self) {
-        self.written = None;
+        self.in_progress = None;
         self.stable_due = None;
     }
 }
 
-fn take_metadata(space: &mut SpaceMap, count: usize) -> Vec<Extent> {
+fn allocate_metadata(space: &mut SpaceMap, count: usize) -> Vec<Extent> {
     let mut extents = Vec::with_capacity(1);
     let mut left = count as u32;
     while left > 0 {
-        let extent = space.take_elsewhere(left);
+        let extent = space.allocate_outside_log(left);
         left -= extent.count;
         space.note_used(extent.end());
         extents.push(extent);
@@ -542,8 +546,8 @@ fn take_metadata(space: &mut SpaceMap, count: usize) -> Vec<Extent> {
     extents
 }
 
-fn take_one(space: &mut SpaceMap) -> u64 {
-    take_metadata(space, 1)[0].place
+fn allocate_one(space: &mut SpaceMap) -> u64 {
+    allocate_metadata(space, 1)[0].place
 }
 
 impl Checkpoint {
@@ -561,8 +565,8 @@ impl Checkpoint {
             Stage::Leaves => match cx.index.encode_next_leaf() {
                 Some((key, block, crc)) => {
                     let place = take_first(&mut self.leaf_places).expect("a place for each leaf");
-                    let home = Home { place, crc };
-                    self.homes.insert(key, home);
+                    let home = PagePointer { place, crc };
+                    self.leaf_pointers.insert(key, home);
                     self.queue(place, block.freeze());
                     if !cx.index.leaf_encoded(key, home) {
                         cx.space.add_stale([place]);
@@ -576,7 +580,7 @@ impl Checkpoint {
                     self.stage = Stage::Map;
                 }
             },
-            Stage::Map | Stage::Restate => self.encode_map(&mut cx.space),
+            Stage::Map | Stage::Rejournal => self.encode_map(&mut cx.space),
             Stage::ListLeaves(from) => self.list_leaves(cx, from),
             Stage::ListMap(from) => {
                 let journal = cx.space.map().journal.blocks();
@@ -589,7 +593,7 @@ impl Checkpoint {
                 self.write_root(&mut cx.space, is_end);
                 self.stage = if is_end { Stage::Writing } else { Stage::ListMap(to) };
             }
-            Stage::Writing | Stage::Ending => return false,
+            Stage::Writing | Stage::Committing => return false,
         }
         true
     }
@@ -600,7 +604,7 @@ impl Checkpoint {
         for (key, found) in leaves.by_ref().take(LIST_STEP) {
             let Some((listed, size)) = found else { continue };
             let listed = match listed {
-                LeafRef::Frozen => LeafRef::Stored(self.homes[&key]),
+                LeafRef::Frozen => LeafRef::Stored(self.leaf_pointers[&key]),
                 listed => listed,
             };
             self.writer.leaf(key, listed, size);
@@ -617,12 +621,12 @@ impl Checkpoint {
     fn encode_map(&mut self, space: &mut SpaceMap) {
         let goes_on = match self.stage {
             Stage::Map => space.map_mut().encode_next(),
-            _ => space.map_mut().restate_next(),
+            _ => space.map_mut().rejournal_next(),
         };
         if let Some((page, content)) = space.map_mut().take_encoded() {
             match content {
                 Some(block) => self.map_pages.push((Some(page), block)),
-                None => self.set_map_home(space, page, None),
+                None => self.set_map_pointer(space, page, None),
             }
         }
         while let Some(block) = space.map_mut().journal.take_block() {
@@ -633,7 +637,7 @@ impl Checkpoint {
         }
         match (goes_on, self.stage) {
             (true, _) => {}
-            (false, Stage::Map) => self.stage = Stage::Restate,
+            (false, Stage::Map) => self.stage = Stage::Rejournal,
             (false, _) => {
                 self.stale.extend(space.map_mut().end_journal());
                 self.stage = Stage::ListLeaves(ChunkKey::MIN);
@@ -645,7 +649,7 @@ impl Checkpoint {
     /// share a write, so a lost or misdirected write leaves one intact.
     fn place_map_pages(&mut self, space: &mut SpaceMap) {
         let pages = std::mem::take(&mut self.map_pages);
-        let mut places: [VecDeque<Extent>; 2] = [(); 2].map(|()| take_metadata(space, pages.len()).into());
+        let mut places: [VecDeque<Extent>; 2] = [(); 2].map(|()| allocate_metadata(space, pages.len()).into());
         let homes: Vec<[u64; 2]> = pages
             .iter()
             .map(|_| {
@@ -656,37 +660,37 @@ impl Checkpoint {
             .collect();
         for copy in 0..2 {
             for (i, (places, (_, block))) in homes.iter().zip(&pages).enumerate() {
-                self.to_write.push_back(ToWrite {
+                self.to_write.push_back(QueuedBlock {
                     place: places[copy],
                     block: block.clone(),
-                    apart: i == 0,
+                    starts_new_write: i == 0,
                 });
             }
         }
         for (places, (page, block)) in homes.into_iter().zip(pages) {
             let crc = crc32fast::hash(&block);
             match page {
-                Some(page) => self.set_map_home(space, page, Some(MapHome { places, crc })),
-                None => space.map_mut().journal.placed(MapHome { places, crc }),
+                Some(page) => self.set_map_pointer(space, page, Some(MapPointer { places, crc })),
+                None => space.map_mut().journal.placed(MapPointer { places, crc }),
             }
         }
     }
 
-    fn set_map_home(&mut self, space: &mut SpaceMap, page: MapPage, home: Option<MapHome>) {
-        let old = space.map_mut().set_home(page, home);
+    fn set_map_pointer(&mut self, space: &mut SpaceMap, page: MapPage, home: Option<MapPointer>) {
+        let old = space.map_mut().set_pointer(page, home);
         self.stale.extend(old.into_iter().flat_map(|home| home.places));
     }
 
     /// Encodes and queues the root blocks that are full. With `is_end`, also the last, partial one.
     fn write_root(&mut self, space: &mut SpaceMap, is_end: bool) {
         while self.writer.blocks() > usize::from(!is_end) {
-            let place = self.directory_next.take().unwrap_or_else(|| take_one(space));
+            let place = self.directory_next.take().unwrap_or_else(|| allocate_one(space));
             if !is_end || self.writer.blocks() > 1 {
-                self.directory_next = Some(take_one(space));
+                self.directory_next = Some(allocate_one(space));
             }
             let index = self.directory.len() as u32;
             let next = self.directory_next.unwrap_or(0);
-            let block = self.writer.encode_first(self.header.root_of(), index, next);
+            let block = self.writer.encode_first(self.header.root_id(), index, next);
             self.queue(place, block);
             self.directory.push(place);
         }
@@ -695,20 +699,20 @@ impl Checkpoint {
     }
 
     fn queue(&mut self, place: u64, block: Bytes) {
-        self.to_write.push_back(ToWrite {
+        self.to_write.push_back(QueuedBlock {
             place,
             block,
-            apart: false,
+            starts_new_write: false,
         });
     }
 
     /// Dequeues the next disk write, coalescing contiguous blocks. Returns its first device block and its buffers.
     fn next_write(&mut self) -> Option<(u64, Vec<Bytes>)> {
-        let ToWrite { place, block, .. } = self.to_write.pop_front()?;
+        let QueuedBlock { place, block, .. } = self.to_write.pop_front()?;
         let mut buffers = vec![block];
         while buffers.len() < CHECKPOINT_WRITE_BLOCKS_MAX {
             match self.to_write.front() {
-                Some(next) if !next.apart && next.place == place + buffers.len() as u64 => {}
+                Some(next) if !next.starts_new_write && next.place == place + buffers.len() as u64 => {}
                 _ => break,
             }
             buffers.extend(self.to_write.pop_front().map(|next| next.block));

@@ -8,7 +8,7 @@ mod views;
 use std::ops::Range;
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content};
+use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::checksum::Checksums;
 use cairn_proto::ids::{Epoch, Generation, GroupId, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -16,26 +16,26 @@ use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use self::ranges::Ranges;
-use crate::store::Few;
-use crate::store::api::{Note, StoreError, StoreRequest, Subject, Ticket, WriteContent};
-use crate::store::background::merge::Merges;
+use crate::store::InlineVec;
+use crate::store::api::{Note, NoteSubject, StoreError, StoreRequest, Ticket, WriteContent};
+use crate::store::background::merge::MergeState;
 use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
-use crate::store::format::entry::{Entry, Hole, Uniform};
+use crate::store::format::entry::{Entry, Hole, UniformHole};
 use crate::store::format::record::{Record, Target, body_capacity};
 use crate::store::index::Replica;
-use crate::store::index::load::For;
-use crate::store::index::shown::{Missing, Shown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::visible::{MissingParts, VisibleEntries};
 use crate::store::limits::{
     BATCH_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK,
-    REQUEST_BLOCKS_MAX, StoreLimits, WHOLE_MARKS_MAX,
+    REQUEST_BLOCKS_MAX, SYNCED_MARKS_MAX, StoreLimits,
 };
 
 /// A request that is queued for a batch.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedRequest {
     pub(crate) ticket: Ticket,
     pub(crate) since: Time,
     pub(crate) request: StoreRequest,
@@ -90,14 +90,14 @@ pub(crate) enum Verdict {
     /// The request stays queued, waiting for a later batch, an index page or free space.
     Wait,
     /// The batch is too full for the request.
-    Full,
-    Answer(Result<(), StoreError>),
-    Take(Plan),
+    BatchFull,
+    Respond(Result<(), StoreError>),
+    Accept(Plan),
 }
 
 impl Verdict {
     fn seal(volume: VolumeId, generation: Generation) -> Verdict {
-        Verdict::Take(Plan::of(Record::Seal { volume, generation }))
+        Verdict::Accept(Plan::of(Record::Seal { volume, generation }))
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct Plan {
     /// Number of data blocks that the request allocates.
     blocks: u32,
     /// Number of data blocks that the request frees.
-    gives_back: u32,
+    freed_blocks: u32,
     /// Number of index pages that the request creates. Each takes one block.
     new_pages: u32,
     /// Maximum number of index pages and leaves that the request dirties.
@@ -118,10 +118,10 @@ pub(crate) struct Plan {
     /// done.
     is_repair: bool,
     /// Whether the data is copied from another replica of the group, rather than from the origin of a clone.
-    is_of_replica: bool,
+    is_replica_copy: bool,
     /// Whether the write restores content that a refused write had replaced. Nothing can free space while a group waits
     /// for this.
-    puts_back: bool,
+    is_undo: bool,
     /// Maximum number of bytes by which the request's note grows the checkpoint root.
     root_bytes: usize,
     /// Whether the request stores the first note about a volume or group.
@@ -132,14 +132,14 @@ enum Change {
     /// A finished log record without data. Boxed to keep the plans of writes small.
     Record(Box<Record>),
     /// Writes the request's data to these parts of its range. The other blocks already hold a newer version.
-    Runs(Few<BlockRange>),
+    Runs(InlineVec<BlockRange>),
     /// Like `Runs`, but the index entries go into the chunk's change buffer instead of its index pages.
-    Buffered(Few<BlockRange>),
+    Buffered(InlineVec<BlockRange>),
 }
 
 /// A batch being built.
 #[derive(Default)]
-pub(crate) struct Building {
+pub(crate) struct BatchBuilder {
     pub(crate) requests: Vec<(Ticket, Time)>,
     pub(crate) drafts: Vec<Draft>,
     pub(crate) blocks: u32,
@@ -148,33 +148,35 @@ pub(crate) struct Building {
     root_bytes: usize,
     ranges: Ranges,
     /// Groups whose replica this batch creates or drops.
-    remade: Vec<GroupId>,
+    created_or_dropped: Vec<GroupId>,
     /// Volumes whose view table is replaced by this batch, or by a request that is still waiting.
     new_tables: Vec<VolumeId>,
     /// Volumes with a `Views` request that is in this batch or waiting. A later `Views` request must not overtake it.
-    viewed: Vec<VolumeId>,
+    pending_views: Vec<VolumeId>,
 }
 
-impl Building {
-    pub(crate) fn with_capacity(requests: usize) -> Building {
-        Building {
+impl BatchBuilder {
+    pub(crate) fn with_capacity(requests: usize) -> BatchBuilder {
+        BatchBuilder {
             requests: Vec::with_capacity(requests),
             drafts: Vec::with_capacity(requests),
             ranges: Ranges::with_capacity(requests),
-            ..Building::default()
+            ..BatchBuilder::default()
         }
     }
 
     /// Whether the batch conflicts with the blocks `at`: it overlaps them, creates or drops their replica, or changes
     /// their volume's view table.
-    pub(crate) fn touches(&self, at: &Target) -> bool {
-        self.remade.contains(&at.group) || self.new_tables.contains(&at.group.volume) || self.ranges.overlaps(at)
+    pub(crate) fn conflicts_with(&self, at: &Target) -> bool {
+        self.created_or_dropped.contains(&at.group)
+            || self.new_tables.contains(&at.group.volume)
+            || self.ranges.overlaps(at)
     }
 
     /// Notes that `request` stays queued. If it is a `Views` request, later changes to its volume must wait too.
     pub(crate) fn keep_order(&mut self, request: &StoreRequest) {
-        if let StoreRequest::Views { volume, .. } = request {
-            self.viewed.push(*volume);
+        if let StoreRequest::SetViews { volume, .. } = request {
+            self.pending_views.push(*volume);
             self.new_tables.push(*volume);
         }
     }
@@ -185,7 +187,7 @@ impl Building {
 
     /// Whether any request in the batch affects `group`.
     fn has_group(&self, group: GroupId) -> bool {
-        self.remade.contains(&group) || self.ranges.has_group(group)
+        self.created_or_dropped.contains(&group) || self.ranges.has_group(group)
     }
 }
 
@@ -230,7 +232,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
             }
             blocks.iter().try_for_each(check_copied)
         }
-        StoreRequest::CreateReplica { config: note, .. } | StoreRequest::KeepNote { note, .. }
+        StoreRequest::CreateReplica { config: note, .. } | StoreRequest::PutNote { note, .. }
             if note.bytes.len() > NOTE_BYTES_MAX =>
         {
             Err(StoreError::Invalid("a note is too long"))
@@ -239,7 +241,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
             Err(StoreError::Invalid("only a hole is copied run-length"))
         }
         StoreRequest::CopyHole { block, .. } => check_copied(block),
-        StoreRequest::Views { whole, .. } if whole.len() > WHOLE_MARKS_MAX => {
+        StoreRequest::SetViews { synced_through, .. } if synced_through.len() > SYNCED_MARKS_MAX => {
             Err(StoreError::Invalid("a table has too many marks"))
         }
         _ => Ok(()),
@@ -272,41 +274,41 @@ pub(crate) struct Planner<'a> {
     pub(crate) cx: &'a mut Context,
     pub(crate) checkpoints: &'a mut Checkpoints,
     pub(crate) reclaim: &'a mut Reclaim,
-    pub(crate) merges: &'a mut Merges,
+    pub(crate) merges: &'a mut MergeState,
 }
 
 impl Planner<'_> {
     /// Decides whether a queued request joins the batch: determines what it would change, whether the required index
     /// parts are in memory, and whether there is enough free space.
-    pub(crate) fn judge(&mut self, building: &Building, queued: &mut Queued) -> Verdict {
+    pub(crate) fn evaluate(&mut self, building: &BatchBuilder, queued: &mut QueuedRequest) -> Verdict {
         let verdict = self.plan(building, &queued.request);
-        let Verdict::Take(plan) = verdict else { return verdict };
+        let Verdict::Accept(plan) = verdict else { return verdict };
         if !building.has_room(&plan, &self.cx.limits) {
-            return Verdict::Full;
+            return Verdict::BatchFull;
         }
         match self.admit(building, &plan, queued) {
-            Ok(true) => Verdict::Take(plan),
+            Ok(true) => Verdict::Accept(plan),
             Ok(false) => Verdict::Wait,
-            Err(error) => Verdict::Answer(Err(error)),
+            Err(error) => Verdict::Respond(Err(error)),
         }
     }
 
     /// Determines the change that `request` would make, without checking free space.
-    fn plan(&mut self, building: &Building, request: &StoreRequest) -> Verdict {
+    fn plan(&mut self, building: &BatchBuilder, request: &StoreRequest) -> Verdict {
         match request {
             StoreRequest::Seal { volume, generation } => match self.cx.index.seal_of(*volume) >= *generation {
-                true => Verdict::Answer(Ok(())),
+                true => Verdict::Respond(Ok(())),
                 false => Verdict::seal(*volume, *generation),
             },
-            StoreRequest::ForgetSeal { volume } => {
+            StoreRequest::RemoveSeal { volume } => {
                 let has_replica = self.cx.index.replicas().keys().any(|group| group.volume == *volume);
                 if has_replica || self.cx.index.seal_of(*volume) == Generation::NONE {
-                    return Verdict::Answer(Ok(()));
+                    return Verdict::Respond(Ok(()));
                 }
                 Verdict::seal(*volume, Generation::NONE)
             }
             StoreRequest::CreateReplica { group, .. } | StoreRequest::DropReplica { group, .. }
-                if building.has_group(*group) || building.viewed.contains(&group.volume) =>
+                if building.has_group(*group) || building.pending_views.contains(&group.volume) =>
             {
                 Verdict::Wait
             }
@@ -316,23 +318,26 @@ impl Planner<'_> {
                 epoch,
                 config,
             } => self.plan_replica(*group, *role, *epoch, config),
-            StoreRequest::KeepNote { subject, note } => self.plan_note(*subject, note),
+            StoreRequest::PutNote { subject, note } => self.plan_note(*subject, note),
             StoreRequest::DropReplica { group, epoch } => {
                 let held = self.cx.index.replicas().get(group);
                 if held.is_none_or(|replica| replica.epoch > *epoch) {
-                    return Verdict::Answer(Ok(()));
+                    return Verdict::Respond(Ok(()));
                 }
-                Verdict::Take(Plan::of(Record::DropReplica { group: *group }))
+                Verdict::Accept(Plan::of(Record::DropReplica { group: *group }))
             }
-            StoreRequest::Views {
-                volume, table, whole, ..
-            } => self.plan_views(building, *volume, table, whole),
+            StoreRequest::SetViews {
+                volume,
+                table,
+                synced_through,
+                ..
+            } => self.plan_views(building, *volume, table, synced_through),
             StoreRequest::RaiseFloor {
                 group, layer, chunk, ..
             } => self.plan_blocks(
                 building,
                 request,
-                Target::new(*group, *layer, BlockRange::whole(*chunk)),
+                Target::new(*group, *layer, BlockRange::full_chunk(*chunk)),
             ),
             StoreRequest::Write {
                 group, layer, range, ..
@@ -343,7 +348,7 @@ impl Planner<'_> {
             | StoreRequest::CopyHole {
                 group, layer, range, ..
             } => self.plan_blocks(building, request, Target::new(*group, *layer, *range)),
-            StoreRequest::SaveScrub { state } => Verdict::Take(Plan::of(Record::Scrub(*state))),
+            StoreRequest::SaveScrub { state } => Verdict::Accept(Plan::of(Record::Scrub(*state))),
             StoreRequest::Read { .. }
             | StoreRequest::Collect { .. }
             | StoreRequest::Scrub { .. }
@@ -353,14 +358,14 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_note(&self, subject: Subject, note: &Note) -> Verdict {
+    fn plan_note(&self, subject: NoteSubject, note: &Note) -> Verdict {
         if subject.level() > self.cx.level {
-            return Verdict::Answer(Err(StoreError::Invalid("the note is of a later feature level")));
+            return Verdict::Respond(Err(StoreError::Invalid("the note is of a later feature level")));
         }
-        if !self.cx.index.takes_note(subject, note) {
-            return Verdict::Answer(Ok(()));
+        if !self.cx.index.accepts_note(subject, note) {
+            return Verdict::Respond(Ok(()));
         }
-        self.take_noted(
+        self.accept_with_note(
             Record::Note {
                 subject,
                 note: note.clone(),
@@ -371,17 +376,17 @@ impl Planner<'_> {
     }
 
     /// Accepts `record`, which stores `note` for `subject`, and accounts for the growth of the checkpoint root.
-    fn take_noted(&self, record: Record, subject: Subject, note: &Note) -> Verdict {
+    fn accept_with_note(&self, record: Record, subject: NoteSubject, note: &Note) -> Verdict {
         let held = self.cx.index.notes().get(subject);
-        Verdict::Take(Plan {
+        Verdict::Accept(Plan {
             root_bytes: note_bytes_max(note).saturating_sub(held.map_or(0, note_bytes_max)),
-            is_new_subject: held.is_none() && !matches!(subject, Subject::Cluster | Subject::Server),
+            is_new_subject: held.is_none() && !matches!(subject, NoteSubject::Cluster | NoteSubject::Server),
             ..Plan::of(record)
         })
     }
 
     fn plan_replica(&mut self, group: GroupId, role: u8, epoch: Epoch, config: &Note) -> Verdict {
-        let subject = Subject::Group(group);
+        let subject = NoteSubject::Group(group);
         let incarnation = self.cx.index.notes().get(subject).map(|held| held.incarnation);
         let is_known = |replica: &Replica| {
             let new = (config.incarnation, epoch);
@@ -389,13 +394,13 @@ impl Planner<'_> {
             new < held || (new, role) == (held, replica.role)
         };
         if self.cx.index.replicas().get(&group).is_some_and(is_known) {
-            return Verdict::Answer(Ok(()));
+            return Verdict::Respond(Ok(()));
         }
         if self.cx.index.pending_deletes().contains(&group) {
             // Fail instead of waiting: reclamation may take minutes, and a later holder's seal would wait behind this
             // request. A blocked reclamation is retried.
             let stuck = self.reclaim.retry(group);
-            return Verdict::Answer(Err(stuck.unwrap_or(StoreError::Reclaiming)));
+            return Verdict::Respond(Err(stuck.unwrap_or(StoreError::Reclaiming)));
         }
         let record = Record::Replica {
             group,
@@ -403,18 +408,18 @@ impl Planner<'_> {
             epoch,
             config: config.clone(),
         };
-        self.take_noted(record, subject, config)
+        self.accept_with_note(record, subject, config)
     }
 
-    fn plan_blocks(&mut self, building: &Building, request: &StoreRequest, at: Target) -> Verdict {
-        if building.touches(&at) {
+    fn plan_blocks(&mut self, building: &BatchBuilder, request: &StoreRequest, at: Target) -> Verdict {
+        if building.conflicts_with(&at) {
             return Verdict::Wait;
         }
         if let Err(error) = self.cx.index.check_view(at.key()) {
-            return Verdict::Answer(Err(error));
+            return Verdict::Respond(Err(error));
         }
         match self.plan_buffered(building, request, at) {
-            Some(plan) => Verdict::Take(plan),
+            Some(plan) => Verdict::Accept(plan),
             None if self.cx.index.has_table(at.group) => self.plan_in_view(request, at),
             None => self
                 .plan_content(request, at)
@@ -424,16 +429,16 @@ impl Planner<'_> {
 
     /// Plans the change that a write, copy or `RaiseFloor` request makes to the blocks `at`. Fails if a required part
     /// of the index is not in memory.
-    fn plan_content(&self, request: &StoreRequest, at: Target) -> Result<Verdict, Missing> {
-        let shown = &self.cx.index.shown(&at)?;
-        if self.contradicts(shown) {
-            return Ok(Verdict::Answer(Err(StoreError::IndexDamaged)));
+    fn plan_content(&self, request: &StoreRequest, at: Target) -> Result<Verdict, MissingParts> {
+        let shown = &self.cx.index.visible_entries(&at)?;
+        if self.is_inconsistent(shown) {
+            return Ok(Verdict::Respond(Err(StoreError::IndexDamaged)));
         }
         let plan = match request {
             StoreRequest::Write { version, content, .. } => match content {
                 WriteContent::Data { .. } => self.plan_data(shown, at, *version),
-                WriteContent::Zero => self.plan_hole(at, Hole::Zero, *version, Apply::IfNewer),
-                WriteContent::Discard => self.plan_hole(at, Hole::Absent, *version, Apply::IfNewer),
+                WriteContent::Zero => self.plan_hole(at, Hole::Zero, *version, ApplyMode::IfNewer),
+                WriteContent::Discard => self.plan_hole(at, Hole::Absent, *version, ApplyMode::IfNewer),
             },
             StoreRequest::CopyHole { block, apply, .. } => {
                 let hole = match block.content {
@@ -446,27 +451,32 @@ impl Planner<'_> {
             StoreRequest::RaiseFloor { version, .. } => self.plan_floor(at, *version),
             _ => unreachable!("only writes, copies and floors are judged here"),
         };
-        let puts_back = matches!(request, StoreRequest::Write { puts_back: true, .. });
-        Ok(match plan.map(|plan| Plan { puts_back, ..plan }) {
-            None => Verdict::Answer(Ok(())),
-            Some(plan) if plan.is_new_data() && self.cx.full_volumes.contains(&at.group.volume) => {
-                Verdict::Answer(Err(StoreError::NoSpace))
-            }
-            Some(plan) => Verdict::Take(plan),
-        })
+        let puts_back = matches!(request, StoreRequest::Write { is_undo: true, .. });
+        Ok(
+            match plan.map(|plan| Plan {
+                is_undo: puts_back,
+                ..plan
+            }) {
+                None => Verdict::Respond(Ok(())),
+                Some(plan) if plan.is_new_data() && self.cx.full_volumes.contains(&at.group.volume) => {
+                    Verdict::Respond(Err(StoreError::NoSpace))
+                }
+                Some(plan) => Verdict::Accept(plan),
+            },
+        )
     }
 
     /// Starts loading the `missing` parts of the index. The request waits, or fails if they cannot be loaded.
-    fn wait_for(&mut self, missing: Missing) -> Verdict {
-        match self.cx.fetch(missing, For::Write) {
+    fn wait_for(&mut self, missing: MissingParts) -> Verdict {
+        match self.cx.fetch(missing, RequestKind::Write) {
             Ok(()) => Verdict::Wait,
-            Err(error) => Verdict::Answer(Err(error)),
+            Err(error) => Verdict::Respond(Err(error)),
         }
     }
 
     /// Whether the index entries in `shown` are inconsistent: two refer to the same device block, or one refers to a
     /// block not marked as used in the free-space map. Freeing such a block would corrupt its other owner's data.
-    fn contradicts(&self, shown: &Shown<'_>) -> bool {
+    fn is_inconsistent(&self, shown: &VisibleEntries<'_>) -> bool {
         let is_known = |place: u64| self.cx.space.marked().get(place);
         let mut last = None;
         let mut is_rising = true;
@@ -476,11 +486,11 @@ impl Planner<'_> {
             }
             is_rising &= last.replace(place) < Some(place);
         }
-        !is_rising && has_twice(shown.places().collect())
+        !is_rising && has_duplicates(shown.places().collect())
     }
 
-    fn plan_data(&self, shown: &Shown<'_>, at: Target, version: Version) -> Option<Plan> {
-        let applies = |_, held: &Entry| Apply::IfNewer.applies(held.version(), version);
+    fn plan_data(&self, shown: &VisibleEntries<'_>, at: Target, version: Version) -> Option<Plan> {
+        let applies = |_, held: &Entry| ApplyMode::IfNewer.applies(held.version(), version);
         let cost = |run: &BlockRange| {
             (
                 run.count(),
@@ -490,7 +500,13 @@ impl Planner<'_> {
         plan_runs(shown, at.range, applies, cost)
     }
 
-    fn plan_copy(&self, shown: &Shown<'_>, at: Target, blocks: &[BlockState], apply: Apply) -> Option<Plan> {
+    fn plan_copy(
+        &self,
+        shown: &VisibleEntries<'_>,
+        at: Target,
+        blocks: &[BlockState],
+        apply: ApplyMode,
+    ) -> Option<Plan> {
         let applies = |i: usize, held: &Entry| {
             let mut held = held.state();
             if self.cx.index.is_damaged(at.key(), at.range.start() + i as u32) {
@@ -505,35 +521,35 @@ impl Planner<'_> {
         let plan = plan_runs(shown, at.range, applies, cost)?;
         // Copies from a clone's origin are not repairs: no group is blocked on them.
         let is_own = blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
-        let is_resync = matches!(apply, Apply::Resync(_));
+        let is_resync = matches!(apply, ApplyMode::Resync(_));
         let is_repair = !is_resync && is_own;
         let is_of_replica = is_resync || is_own;
         Some(Plan {
             is_repair,
-            is_of_replica,
+            is_replica_copy: is_of_replica,
             ..plan
         })
     }
 
-    fn plan_hole(&self, at: Target, hole: Hole, version: Version, apply: Apply) -> Option<Plan> {
+    fn plan_hole(&self, at: Target, hole: Hole, version: Version, apply: ApplyMode) -> Option<Plan> {
         let index = &self.cx.index;
         let gives_way = match index.has_table(at.group) {
-            true => index.cost_of_hole(&at, Uniform { hole, version }, apply)?,
-            false => index.gives_way(at.key(), at.range, version, apply)?,
+            true => index.cost_of_hole(&at, UniformHole { hole, version }, apply)?,
+            false => index.hole_effect(at.key(), at.range, version, apply)?,
         };
         let record = match (apply, hole) {
-            (Apply::IfNewer, Hole::Zero) => Record::Zero { at, version },
-            (Apply::IfNewer, Hole::Absent) => Record::Discard { at, version },
+            (ApplyMode::IfNewer, Hole::Zero) => Record::Zero { at, version },
+            (ApplyMode::IfNewer, Hole::Absent) => Record::Discard { at, version },
             // A hole never repairs a damaged block.
-            (Apply::Mend, _) => return None,
-            (Apply::Resync(generation), _) => Record::ResyncHole {
+            (ApplyMode::Repair, _) => return None,
+            (ApplyMode::Resync(generation), _) => Record::ResyncHole {
                 at,
-                hole: Uniform { hole, version },
+                hole: UniformHole { hole, version },
                 generation,
             },
         };
         Some(Plan {
-            gives_back: gives_way.data,
+            freed_blocks: gives_way.data,
             new_pages: gives_way.new_pages,
             pages: gives_way.pages + LEAVES_PER_CHANGE,
             ..Plan::of(record)
@@ -541,7 +557,7 @@ impl Planner<'_> {
     }
 
     fn plan_floor(&self, at: Target, version: Version) -> Option<Plan> {
-        let lower = self.cx.index.has_lower(at.key(), version);
+        let lower = self.cx.index.has_absent_below(at.key(), version);
         lower.then(|| Plan {
             pages: PAGES_PER_CHUNK + LEAVES_PER_CHANGE,
             ..Plan::of(Record::Floor {
@@ -555,11 +571,11 @@ impl Planner<'_> {
 
     /// Checks that there is enough free space for `plan` in addition to the batch so far, and enough memory for its
     /// index changes. `Ok(false)` means that the request should wait and be retried.
-    fn admit(&mut self, building: &Building, plan: &Plan, queued: &mut Queued) -> Result<bool, StoreError> {
-        if plan.pages > 0 && self.checkpoints.is_late(self.cx) {
+    fn admit(&mut self, building: &BatchBuilder, plan: &Plan, queued: &mut QueuedRequest) -> Result<bool, StoreError> {
+        if plan.pages > 0 && self.checkpoints.needs_backpressure(self.cx) {
             return Ok(false);
         }
-        let spared = plan.spares(self.cx.limits.overwrite_reserve_blocks);
+        let spared = plan.reserve_to_leave(self.cx.limits.overwrite_reserve_blocks);
         let reserve = self.checkpoints.reserve(&self.cx.index, &self.cx.space);
         let batch = building.blocks_with(plan);
         // These blocks count as free, and need not be released or preallocated while they are only part of the
@@ -575,7 +591,7 @@ impl Planner<'_> {
         let needed = reserve + spared + batch.max(headroom);
         let space = &mut self.cx.space;
         if space.free() >= needed {
-            return Ok(space.want_at_hand(u64::from(building.blocks + plan.blocks)));
+            return Ok(space.request_available(u64::from(building.blocks + plan.blocks)));
         }
         // Quarantined blocks become free without a checkpoint, as soon as the reads in flight have completed.
         let unread = space.free() + space.quarantined();
@@ -591,7 +607,7 @@ impl Planner<'_> {
         let mut soon = unread + self.checkpoints.to_be_freed(space) + space.being_zeroed();
         if headroom <= batch {
             space.note_needed(needed);
-            soon += recent + space.to_be_promised();
+            soon += recent + space.expected_prealloc();
         }
         // Merging frees the blocks that buffered changes have replaced. Wait for two passes, because one in progress
         // may already be past some of them.
@@ -609,7 +625,7 @@ impl Planner<'_> {
         if soon < needed || self.cx.io.counters.checkpoints >= since + CHECKPOINTS_FOR_SPACE {
             return Err(StoreError::NoSpace);
         }
-        self.checkpoints.want_for_space();
+        self.checkpoints.request_for_space();
         Ok(false)
     }
 
@@ -622,7 +638,7 @@ impl Planner<'_> {
     }
 }
 
-fn has_twice(mut places: Vec<u64>) -> bool {
+fn has_duplicates(mut places: Vec<u64>) -> bool {
     places.sort_unstable();
     places.windows(2).any(|pair| pair[0] == pair[1])
 }
@@ -640,12 +656,12 @@ pub(crate) fn pages_for(bytes: usize) -> usize {
 /// receives a block's offset in the range and its current index entry. `cost` returns the number of data blocks and the
 /// maximum record size in bytes for a run.
 fn plan_runs(
-    shown: &Shown<'_>,
+    shown: &VisibleEntries<'_>,
     range: BlockRange,
     applies: impl Fn(usize, &Entry) -> bool,
     cost: impl Fn(&BlockRange) -> (u32, usize),
 ) -> Option<Plan> {
-    let mut runs: Few<BlockRange> = Few::new();
+    let mut runs: InlineVec<BlockRange> = InlineVec::new();
     let mut open = None;
     let mut gives_back = 0;
     let run = |start, end| BlockRange::new(range.chunk(), start, end - start).expect("a part of the range");
@@ -676,12 +692,12 @@ fn plan_runs(
         change: Change::Runs(runs),
         bytes_max,
         blocks,
-        gives_back,
+        freed_blocks: gives_back,
         new_pages,
         pages: (range.end() - 1) / PAGE_ENTRIES - range.start() / PAGE_ENTRIES + 1 + LEAVES_PER_CHANGE,
         is_repair: false,
-        is_of_replica: false,
-        puts_back: false,
+        is_replica_copy: false,
+        is_undo: false,
         root_bytes: 0,
         is_new_subject: false,
     })
@@ -704,12 +720,12 @@ impl Plan {
             bytes_max: record.encoded_bytes(),
             change: Change::Record(Box::new(record)),
             blocks: 0,
-            gives_back: 0,
+            freed_blocks: 0,
             new_pages: 0,
             pages: 0,
             is_repair: false,
-            is_of_replica: false,
-            puts_back: false,
+            is_replica_copy: false,
+            is_undo: false,
             root_bytes: 0,
             is_new_subject: false,
         }
@@ -718,7 +734,7 @@ impl Plan {
     /// Whether the request increases a guest's space usage, as opposed to overwriting, copying between replicas or
     /// restoring blocks.
     fn is_new_data(&self) -> bool {
-        self.blocks > self.gives_back && !self.is_of_replica && !self.puts_back
+        self.blocks > self.freed_blocks && !self.is_replica_copy && !self.is_undo
     }
 
     /// Returns how many blocks of the overwrite reserve (`reserve`) this request must leave free.
@@ -730,12 +746,12 @@ impl Plan {
     ///   anything.
     /// - Notes about new volumes and groups leave a quarter, so that existing notes can still change.
     /// - Writes that restore blocks leave more than half, so that other volumes can still be repaired.
-    fn spares(&self, reserve: u64) -> u64 {
-        if self.blocks > self.gives_back && self.puts_back {
+    fn reserve_to_leave(&self, reserve: u64) -> u64 {
+        if self.blocks > self.freed_blocks && self.is_undo {
             reserve * 5 / 8
-        } else if self.blocks > self.gives_back && !self.is_repair {
+        } else if self.blocks > self.freed_blocks && !self.is_repair {
             reserve
-        } else if self.blocks + self.new_pages > self.gives_back {
+        } else if self.blocks + self.new_pages > self.freed_blocks {
             reserve / 2
         } else if self.is_new_subject {
             reserve / 4
@@ -745,7 +761,7 @@ impl Plan {
     }
 }
 
-impl Building {
+impl BatchBuilder {
     /// Returns the number of blocks that the batch needs after adding `plan`, including the growth of the next
     /// checkpoint.
     fn blocks_with(&self, plan: &Plan) -> u64 {
@@ -759,7 +775,7 @@ impl Building {
                 && self.bytes_max + plan.bytes_max <= body_capacity(limits.batch_record_pages_max))
     }
 
-    pub(crate) fn take(&mut self, queued: Queued, plan: Plan) {
+    pub(crate) fn add_request(&mut self, queued: QueuedRequest, plan: Plan) {
         self.requests.push((queued.ticket, queued.since));
         self.blocks += plan.blocks;
         self.root_bytes += plan.root_bytes;
@@ -777,16 +793,16 @@ impl Building {
             } => self.add_range(&Target::new(*group, *layer, *range)),
             StoreRequest::RaiseFloor {
                 group, layer, chunk, ..
-            } => self.add_range(&Target::new(*group, *layer, BlockRange::whole(*chunk))),
+            } => self.add_range(&Target::new(*group, *layer, BlockRange::full_chunk(*chunk))),
             StoreRequest::CreateReplica { group, .. } | StoreRequest::DropReplica { group, .. } => {
-                self.remade.push(*group)
+                self.created_or_dropped.push(*group)
             }
             _ => {}
         }
         if let Change::Record(record) = &plan.change
             && let Record::Views { volume, table, .. } = &**record
         {
-            self.viewed.push(*volume);
+            self.pending_views.push(*volume);
             self.new_tables.extend(table.is_some().then_some(*volume));
         }
         match plan.change {

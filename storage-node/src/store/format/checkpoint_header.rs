@@ -9,7 +9,7 @@ use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
-use crate::store::format::directory::RootOf;
+use crate::store::format::directory::RootId;
 use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::LogAhead;
 use crate::store::format::superblock::CHECKPOINT_PLACES;
@@ -86,8 +86,8 @@ impl CheckpointHeader {
     }
 
     /// Returns the identifier that every root block of this checkpoint carries.
-    pub(crate) fn root_of(&self) -> RootOf {
-        RootOf {
+    pub(crate) fn root_id(&self) -> RootId {
+        RootId {
             device: self.device,
             sequence: self.sequence,
             covered: self.covered,

@@ -10,17 +10,17 @@ use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarna
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
-use crate::store::format::map_journal::{HOME_BYTES, get_home, put_home};
-use crate::store::format::note::{Note, Subject};
+use crate::store::format::map_journal::{HOME_BYTES, get_pointer, put_pointer};
+use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::{GROUP_BYTES, get_group, put_group};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, get_flag};
-use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
+use crate::store::index::chunk::{ChunkKey, KEY_BYTES, PagePointer};
 use crate::store::index::counts::Counts;
 use crate::store::index::freeze::LeafRef;
 use crate::store::index::leaf::{LeafSize, LeafState};
-use crate::store::index::recent::{Recent, RecentEntry};
+use crate::store::index::recent::{RecentChanges, RecentEntry};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::store::space::journal::JournalBlock;
@@ -39,7 +39,7 @@ pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
     Replica(GroupId, Replica),
     /// A note (opaque metadata blob). Stored after the seal or replica entry that it refers to.
-    Note(Subject, Note),
+    Note(NoteSubject, Note),
     /// An index leaf, keyed by the start of its key range. The state is `None` for an empty leaf.
     Leaf(ChunkKey, Option<LeafState>, LeafSize),
     /// A block of the free-space map's journal. These entries are in journal order.
@@ -111,7 +111,7 @@ impl DirectoryWriter {
     }
 
     /// Adds the entries that describe the list of recent changes.
-    pub(crate) fn recent(&mut self, recent: &Recent) {
+    pub(crate) fn recent(&mut self, recent: &RecentChanges) {
         for entry in recent.entries() {
             self.add(entry.number(), |out| entry.encode(out));
         }
@@ -120,9 +120,9 @@ impl DirectoryWriter {
     /// Adds the entry of the index leaf that starts at `key`. Panics if `listed` is `Frozen`.
     pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef, size: LeafSize) {
         let (kind, home) = match listed {
-            LeafRef::Empty => (0, Home { place: 0, crc: 0 }),
+            LeafRef::Empty => (0, PagePointer { place: 0, crc: 0 }),
             LeafRef::Stored(home) => (1, home),
-            LeafRef::Broken => (2, Home { place: 0, crc: 0 }),
+            LeafRef::Lost => (2, PagePointer { place: 0, crc: 0 }),
             LeafRef::Frozen => panic!("leaf {key:?} has no home yet"),
         };
         self.add(3, |out| {
@@ -138,8 +138,8 @@ impl DirectoryWriter {
 
     pub(crate) fn map_journal(&mut self, block: JournalBlock) {
         self.add(4, |out| {
-            put_home(out, block.home);
-            out.put_u64(block.turn);
+            put_pointer(out, block.pointer);
+            out.put_u64(block.rejournaled);
         });
     }
 
@@ -169,7 +169,7 @@ impl DirectoryWriter {
 
     /// Removes the oldest pending root block and encodes it as block `index` of the chain. `next` is the device
     /// location of its successor, or zero.
-    pub(crate) fn encode_first(&mut self, of: RootOf, index: u32, next: u64) -> Bytes {
+    pub(crate) fn encode_first(&mut self, of: RootId, index: u32, next: u64) -> Bytes {
         let (payload, count) = self.payloads.pop_front().expect("a block is left");
         encode_block(of, index, next, &payload, count)
     }
@@ -179,7 +179,7 @@ impl DirectoryWriter {
 /// same sequence number as the first attempt after recovery. They differ in their last commit, because recovery commits
 /// a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RootOf {
+pub(crate) struct RootId {
     pub(crate) device: DeviceId,
     /// Sequence number of the checkpoint.
     pub(crate) sequence: u64,
@@ -187,7 +187,7 @@ pub(crate) struct RootOf {
     pub(crate) covered: u64,
 }
 
-fn encode_block(of: RootOf, index: u32, next: u64, payload: &[u8], entries: u32) -> Bytes {
+fn encode_block(of: RootId, index: u32, next: u64, payload: &[u8], entries: u32) -> Bytes {
     let mut out = Vec::with_capacity(BLOCK_BYTES);
     out.put_bytes(&MAGIC);
     out.put_u16(FORMAT);
@@ -217,7 +217,7 @@ pub(crate) struct DirectoryBlock {
 
 /// Decodes block `index` of the root of checkpoint `of`. `end` is the exclusive upper bound for valid device block
 /// numbers.
-pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u64) -> Result<DirectoryBlock, DecodeError> {
+pub(crate) fn decode_block(block: &[u8], of: RootId, index: u32, end: u64) -> Result<DirectoryBlock, DecodeError> {
     if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) {
         return Err(DecodeError::Invalid("magic"));
     }
@@ -286,16 +286,16 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
             let state = match kind {
                 1 => {
                     check_place(place, end)?;
-                    Some(LeafState::OnDisk(Home { place, crc }))
+                    Some(LeafState::OnDisk(PagePointer { place, crc }))
                 }
-                0 | 2 if (place, crc, size) == (0, 0, LeafSize::default()) => (kind == 2).then_some(LeafState::Broken),
+                0 | 2 if (place, crc, size) == (0, 0, LeafSize::default()) => (kind == 2).then_some(LeafState::Lost),
                 _ => return Err(DecodeError::Invalid("leaf kind")),
             };
             DirectoryEntry::Leaf(key, state, size)
         }
         4 => DirectoryEntry::MapJournal(JournalBlock {
-            home: get_home(&mut body, end)?,
-            turn: body.u64()?,
+            pointer: get_pointer(&mut body, end)?,
+            rejournaled: body.u64()?,
         }),
         6 => decode_counts(&mut body)?,
         7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
@@ -303,7 +303,7 @@ pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Director
         RecentEntry::GROUP | RecentEntry::DAMAGED | RecentEntry::SEGMENT => {
             DirectoryEntry::Recent(RecentEntry::decode(number, &mut body, end)?)
         }
-        11 => DirectoryEntry::Note(Subject::decode(&mut body)?, Note::decode(&mut body)?),
+        11 => DirectoryEntry::Note(NoteSubject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
         _ => DirectoryEntry::Views(ViewsEntry::decode(number, &mut body)?),
     };
@@ -358,7 +358,7 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
 /// Returns the maximum number of bytes that `note` adds to a checkpoint root. This is twice its size, because up to
 /// that much may be left unused in the preceding block.
 pub(crate) fn note_bytes_max(note: &Note) -> usize {
-    2 * (HEAD_BYTES + Subject::BYTES + note.encoded_bytes())
+    2 * (HEAD_BYTES + NoteSubject::BYTES + note.encoded_bytes())
 }
 
 /// Returns the maximum cost in blocks of growing the checkpoint root by `bytes`. It counts four times: in two stored
@@ -367,10 +367,10 @@ pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
     4 * bytes.div_ceil(PAYLOAD_BYTES - ENTRY_BYTES_MAX) as u64
 }
 
-const _: () = assert!(HEAD_BYTES + Subject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
+const _: () = assert!(HEAD_BYTES + NoteSubject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
 
 /// Returns the maximum number of checkpoint root blocks needed to describe the list of recent changes.
-pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
+pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
     (recent.root_bytes(HEAD_BYTES) / (PAYLOAD_BYTES - HEAD_BYTES - RecentEntry::BYTES_MAX) + 1) as u64
 }
 
@@ -397,8 +397,8 @@ mod tests {
         }
     }
 
-    fn root() -> RootOf {
-        RootOf {
+    fn root() -> RootId {
+        RootId {
             device: device(),
             sequence: 4,
             covered: 77,
@@ -447,8 +447,8 @@ mod tests {
         for chunk in 0..leaves {
             let state = match prng.below(5) {
                 0 => None,
-                1 => Some(LeafState::Broken),
-                _ => Some(LeafState::OnDisk(Home {
+                1 => Some(LeafState::Lost),
+                _ => Some(LeafState::OnDisk(PagePointer {
                     place: prng.between(4, END - 1),
                     crc: prng.next_u64() as u32,
                 })),
@@ -476,8 +476,11 @@ mod tests {
             writer.leaf(*key, LeafRef::of(leaf), leaf.size);
         }
         let places = [55, 77];
-        let home = crate::store::space::map::MapHome { places, crc: 66 };
-        writer.map_journal(JournalBlock { home, turn: 2 });
+        let home = crate::store::space::map::MapPointer { places, crc: 66 };
+        writer.map_journal(JournalBlock {
+            pointer: home,
+            rejournaled: 2,
+        });
         assert!(
             writer.blocks() as u64 <= blocks_max(index, 1),
             "{} blocks",
@@ -502,7 +505,7 @@ mod tests {
                 prop_assert_eq!(read.next, if i + 1 < blocks.len() { 101 + i as u64 } else { 0 });
                 for entry in read.entries {
                     match entry {
-                        DirectoryEntry::MapJournal(JournalBlock { home, turn }) => {
+                        DirectoryEntry::MapJournal(JournalBlock { pointer: home, rejournaled: turn }) => {
                             map_pages += 1;
                             prop_assert_eq!((turn, home.places, home.crc), (2, [55, 77], 66));
                         }
@@ -541,10 +544,10 @@ mod tests {
     fn a_block_of_another_checkpoint_or_place_is_refused() {
         let blocks = blocks(&index(1, 200));
         assert!(blocks.len() > 1);
-        let refused = |of: RootOf, index| decode_block(&blocks[0], of, index, END).is_err();
+        let refused = |of: RootId, index| decode_block(&blocks[0], of, index, END).is_err();
         assert!(!refused(root(), 0));
-        assert!(refused(RootOf { sequence: 5, ..root() }, 0));
-        assert!(refused(RootOf { covered: 78, ..root() }, 0));
+        assert!(refused(RootId { sequence: 5, ..root() }, 0));
+        assert!(refused(RootId { covered: 78, ..root() }, 0));
         assert!(refused(root(), 1));
         assert!(decode_block(&blocks[0][..512], root(), 0, END).is_err());
     }

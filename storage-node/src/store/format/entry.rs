@@ -126,7 +126,7 @@ impl Entry {
     }
 
     /// Encodes the version and location without the checksum, as stored in a packed index page.
-    pub(crate) fn spot(self) -> [u8; SPOT_BYTES] {
+    pub(crate) fn encode_locator(self) -> [u8; SPOT_BYTES] {
         let mut spot = [0; SPOT_BYTES];
         spot[..8].copy_from_slice(&self.head.to_le_bytes());
         spot[8..].copy_from_slice(&self.place_low.to_le_bytes());
@@ -134,7 +134,7 @@ impl Entry {
     }
 
     /// Decodes a version and location from a packed index page. The checksum of the result is zero.
-    pub(crate) fn of_spot(spot: [u8; SPOT_BYTES]) -> Entry {
+    pub(crate) fn decode_locator(spot: [u8; SPOT_BYTES]) -> Entry {
         let [head @ .., a, b, c, d] = spot;
         Entry {
             head: u64::from_le_bytes(head),
@@ -186,13 +186,13 @@ pub(crate) enum Hole {
 
 /// State shared by a range of blocks that are all the same kind of hole with the same version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Uniform {
+pub(crate) struct UniformHole {
     pub(crate) hole: Hole,
     pub(crate) version: Version,
 }
 
-impl Uniform {
-    pub(crate) const NEVER: Uniform = Uniform {
+impl UniformHole {
+    pub(crate) const NEVER: UniformHole = UniformHole {
         hole: Hole::Absent,
         version: Version::ZERO,
     };
@@ -206,13 +206,13 @@ impl Uniform {
     }
 
     /// Returns the kind and version of `entry` if it is a hole (absent or zero), and otherwise `None`.
-    pub(crate) fn of(entry: &Entry) -> Option<Uniform> {
+    pub(crate) fn of(entry: &Entry) -> Option<UniformHole> {
         let hole = match entry.place() {
             ABSENT => Hole::Absent,
             ZERO => Hole::Zero,
             _ => return None,
         };
-        Some(Uniform {
+        Some(UniformHole {
             hole,
             version: entry.version(),
         })
@@ -225,14 +225,14 @@ impl Uniform {
         out.put_u64(self.version.to_bits());
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Uniform, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<UniformHole, DecodeError> {
         let hole = match reader.u8()? {
             0 => Hole::Absent,
             1 => Hole::Zero,
             _ => return Err(DecodeError::Invalid("hole")),
         };
         reader.zeroes(3)?;
-        Ok(Uniform {
+        Ok(UniformHole {
             hole,
             version: get_version(reader)?,
         })

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::DeviceId;
 use cairn_proto::level::FEATURE_LEVEL;
 
@@ -132,11 +132,14 @@ impl Formatter {
     }
 
     /// Handles the completion of an operation returned by `poll_op`.
-    pub fn handle_disk(&mut self, done: DiskDone) {
+    pub fn handle_disk(&mut self, done: DiskCompletion) {
         self.in_flight -= 1;
         if let Err(error) = done.result {
             let doing = "formatting it";
-            self.failed.get_or_insert(OpenError::Device { doing, error });
+            self.failed.get_or_insert(OpenError::Device {
+                operation: doing,
+                error,
+            });
         }
         if self.in_flight > 0 || self.failed.is_some() || self.stage == Stage::Done {
             return;

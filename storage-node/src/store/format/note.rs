@@ -10,7 +10,7 @@ use crate::store::limits::NOTE_BYTES_MAX;
 
 /// Key under which a note (an opaque metadata blob) is stored. It also determines the note's lifetime.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Subject {
+pub enum NoteSubject {
     /// The signed card that states the cluster's incarnation. This note is kept permanently.
     Cluster,
     /// A volume's descriptor. This note is removed together with the volume's seal.
@@ -34,36 +34,38 @@ pub struct Note {
     pub bytes: Bytes,
 }
 
-impl Subject {
+impl NoteSubject {
     pub(crate) const BYTES: usize = 12;
 
     /// Returns the minimum feature level that a device needs to store a note with this subject.
     pub fn level(self) -> Level {
         match self {
-            Subject::Cluster | Subject::Volume(_) | Subject::Group(_) | Subject::Revoked(_) => Level::FIRST,
-            Subject::Server => Level(2),
+            NoteSubject::Cluster | NoteSubject::Volume(_) | NoteSubject::Group(_) | NoteSubject::Revoked(_) => {
+                Level::FIRST
+            }
+            NoteSubject::Server => Level(2),
         }
     }
 
     pub(crate) fn encode(self, out: &mut impl Put) {
         let (kind, volume, index) = match self {
-            Subject::Cluster => (0, 0, 0),
-            Subject::Revoked(page) => (3, 0, page),
-            Subject::Server => (4, 0, 0),
-            Subject::Volume(volume) => (1, volume.0, 0),
-            Subject::Group(group) => (2, group.volume.0, group.index.0),
+            NoteSubject::Cluster => (0, 0, 0),
+            NoteSubject::Revoked(page) => (3, 0, page),
+            NoteSubject::Server => (4, 0, 0),
+            NoteSubject::Volume(volume) => (1, volume.0, 0),
+            NoteSubject::Group(group) => (2, group.volume.0, group.index.0),
         };
         out.put_u64(volume);
         out.put_bytes(&[index, kind, 0, 0]);
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Subject, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<NoteSubject, DecodeError> {
         match (VolumeId(reader.u64()?), reader.array()?) {
-            (VolumeId(0), [0, 0, 0, 0]) => Ok(Subject::Cluster),
-            (VolumeId(0), [page, 3, 0, 0]) => Ok(Subject::Revoked(page)),
-            (VolumeId(0), [0, 4, 0, 0]) => Ok(Subject::Server),
-            (volume, [0, 1, 0, 0]) => Ok(Subject::Volume(volume)),
-            (volume, [index, 2, 0, 0]) => Ok(Subject::Group(GroupId {
+            (VolumeId(0), [0, 0, 0, 0]) => Ok(NoteSubject::Cluster),
+            (VolumeId(0), [page, 3, 0, 0]) => Ok(NoteSubject::Revoked(page)),
+            (VolumeId(0), [0, 4, 0, 0]) => Ok(NoteSubject::Server),
+            (volume, [0, 1, 0, 0]) => Ok(NoteSubject::Volume(volume)),
+            (volume, [index, 2, 0, 0]) => Ok(NoteSubject::Group(GroupId {
                 volume,
                 index: GroupIndex(index),
             })),

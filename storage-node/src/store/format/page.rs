@@ -9,8 +9,8 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::format::entry::{Entry, SPOT_BYTES};
-use crate::store::format::fill::Fill;
 use crate::store::format::place::check_place;
+use crate::store::format::slice_writer::SliceWriter;
 use crate::store::limits::PAGE_ENTRIES;
 
 const SLOTS: usize = PAGE_ENTRIES as usize;
@@ -24,11 +24,11 @@ const MAGIC: [u8; 16] = *b"\0\0\0\0\0\0\0\0PAGE\0\0\0\0";
 pub(crate) const PACKED_CAPACITY: usize = BLOCK_BYTES - MAGIC.len() - 8;
 
 /// An unpacked index page: one entry for each of its 256 blocks.
-pub(crate) type Plain = [Entry; SLOTS];
+pub(crate) type PlainPage = [Entry; SLOTS];
 
 /// An index page compressed into runs of contiguous blocks and single-block exceptions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Packed(Box<[u8]>);
+pub(crate) struct PackedPage(Box<[u8]>);
 
 /// Content of a device block that stores index pages.
 #[derive(Debug)]
@@ -40,22 +40,22 @@ pub(crate) enum PageBlock<'a> {
 }
 
 /// Borrowed sections of a packed index page.
-struct Parts<'a> {
+struct PackedSections<'a> {
     has_data: &'a [u8],
-    runs: Spots<'a>,
-    exceptions: Spots<'a>,
+    runs: LocatorList<'a>,
+    exceptions: LocatorList<'a>,
     checksums: &'a [u8],
 }
 
 /// List of runs or exceptions in a packed page: ascending slot numbers, and the version and device location for each.
-struct Spots<'a> {
+struct LocatorList<'a> {
     slots: &'a [u8],
-    spots: &'a [u8],
+    locators: &'a [u8],
 }
 
 /// Calls `visit(slot, is_run)` for each slot that does not continue the current run. `is_run` is `true` if the slot
 /// starts a new run, and `false` if it is an exception.
-fn find_runs(entries: &Plain, mut visit: impl FnMut(usize, bool)) {
+fn find_runs(entries: &PlainPage, mut visit: impl FnMut(usize, bool)) {
     let mut start = 0;
     visit(0, true);
     for slot in 1..SLOTS {
@@ -76,9 +76,9 @@ fn count_ones(bytes: &[u8]) -> usize {
     bytes.iter().map(|byte| byte.count_ones() as usize).sum()
 }
 
-impl Packed {
+impl PackedPage {
     /// Returns the packed size of `entries` in bytes, or `None` if it would not fit into a block.
-    pub(crate) fn bytes_of(entries: &Plain) -> Option<usize> {
+    pub(crate) fn bytes_of(entries: &PlainPage) -> Option<usize> {
         let mut spots = 0;
         find_runs(entries, |_, _| spots += 1);
         let data = entries.iter().filter_map(Entry::data_place).count();
@@ -86,7 +86,7 @@ impl Packed {
     }
 
     /// Packs an index page. Returns `None` if the packed form would not fit into a block.
-    pub(crate) fn of(entries: &Plain) -> Option<Packed> {
+    pub(crate) fn of(entries: &PlainPage) -> Option<PackedPage> {
         let mut slots = [[0u8; SLOTS]; 2];
         let mut counts = [0usize; 2];
         find_runs(entries, |slot, is_run| {
@@ -111,11 +111,11 @@ impl Packed {
         for (slots, count) in slots.iter().zip(counts) {
             out.put_bytes(&slots[..count]);
             for slot in &slots[..count] {
-                out.put_bytes(&entries[usize::from(*slot)].spot());
+                out.put_bytes(&entries[usize::from(*slot)].encode_locator());
             }
         }
         out.put_bytes(checksums[..data].as_flattened());
-        Some(Packed(out.into()))
+        Some(PackedPage(out.into()))
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -123,7 +123,7 @@ impl Packed {
     }
 
     pub(crate) fn get(&self, slot: usize) -> Entry {
-        let parts = Parts::of(&self.0);
+        let parts = PackedSections::of(&self.0);
         let (first, behind) = match parts.exceptions.slots.binary_search(&(slot as u8)) {
             Ok(found) => (parts.exceptions.get(found), 0),
             Err(_) => {
@@ -139,8 +139,8 @@ impl Packed {
         first.continued(behind, parts.checksum(rank))
     }
 
-    pub(crate) fn unpack(&self) -> Plain {
-        let parts = Parts::of(&self.0);
+    pub(crate) fn unpack(&self) -> PlainPage {
+        let parts = PackedSections::of(&self.0);
         let mut entries = [Entry::ABSENT; SLOTS];
         let mut rank = 0;
         parts.for_each(|slot, first, behind| {
@@ -155,9 +155,9 @@ impl Packed {
 
     /// Validates and copies a packed page found by [`PageBlock::decode`]. `end` is the exclusive upper bound for valid
     /// device block numbers.
-    pub(crate) fn decode(bytes: &[u8], end: u64) -> Option<Packed> {
-        let parts = Parts::of(bytes);
-        let ascends = |list: &Spots<'_>| list.slots.is_sorted_by(|one, next| one < next);
+    pub(crate) fn decode(bytes: &[u8], end: u64) -> Option<PackedPage> {
+        let parts = PackedSections::of(bytes);
+        let ascends = |list: &LocatorList<'_>| list.slots.is_sorted_by(|one, next| one < next);
         if parts.runs.slots.first() != Some(&0) || !ascends(&parts.runs) || !ascends(&parts.exceptions) {
             return None;
         }
@@ -169,17 +169,17 @@ impl Packed {
                 None => !has_data,
             };
         });
-        is_sound.then(|| Packed(bytes.into()))
+        is_sound.then(|| PackedPage(bytes.into()))
     }
 }
 
-impl<'a> Parts<'a> {
+impl<'a> PackedSections<'a> {
     /// Splits a packed page into its sections. The length of `bytes` must match the page's header.
-    fn of(bytes: &'a [u8]) -> Parts<'a> {
+    fn of(bytes: &'a [u8]) -> PackedSections<'a> {
         let (head, rest) = bytes.split_at(HEAD_BYTES);
-        let (runs, rest) = Spots::split(rest, head[0]);
-        let (exceptions, checksums) = Spots::split(rest, head[1]);
-        Parts {
+        let (runs, rest) = LocatorList::split(rest, head[0]);
+        let (exceptions, checksums) = LocatorList::split(rest, head[1]);
+        PackedSections {
             has_data: &head[2..],
             runs,
             exceptions,
@@ -210,30 +210,30 @@ impl<'a> Parts<'a> {
     }
 }
 
-impl<'a> Spots<'a> {
-    fn split(bytes: &'a [u8], count: u8) -> (Spots<'a>, &'a [u8]) {
+impl<'a> LocatorList<'a> {
+    fn split(bytes: &'a [u8], count: u8) -> (LocatorList<'a>, &'a [u8]) {
         let (slots, rest) = bytes.split_at(count.into());
         let (spots, rest) = rest.split_at(usize::from(count) * SPOT_BYTES);
-        (Spots { slots, spots }, rest)
+        (LocatorList { slots, locators: spots }, rest)
     }
 
     fn get(&self, index: usize) -> Entry {
-        Entry::of_spot(self.spots.as_chunks().0[index])
+        Entry::decode_locator(self.locators.as_chunks().0[index])
     }
 }
 
 impl<'a> PageBlock<'a> {
     /// Encodes packed `pages` into `block`. They must be the pages whose bits are set in `mask`, in ascending order.
-    pub(crate) fn encode_packed<'p>(block: &mut [u8], mask: u64, pages: impl Iterator<Item = &'p Packed>) {
-        let mut out = Fill(block);
+    pub(crate) fn encode_packed<'p>(block: &mut [u8], mask: u64, pages: impl Iterator<Item = &'p PackedPage>) {
+        let mut out = SliceWriter(block);
         out.put_bytes(&MAGIC);
         out.put_u64(mask);
         pages.for_each(|page| out.put_bytes(page.bytes()));
         out.0.fill(0);
     }
 
-    pub(crate) fn encode_plain(block: &mut [u8], entries: &Plain) {
-        let mut out = Fill(block);
+    pub(crate) fn encode_plain(block: &mut [u8], entries: &PlainPage) {
+        let mut out = SliceWriter(block);
         entries.iter().for_each(|entry| entry.encode(&mut out));
         assert!(out.0.is_empty(), "entries fill a block");
     }
@@ -263,7 +263,7 @@ impl<'a> PageBlock<'a> {
 }
 
 /// Decodes an unpacked index page. `end` is the exclusive upper bound for valid device block numbers.
-pub(crate) fn decode_plain(block: &[u8], end: u64) -> Option<Box<Plain>> {
+pub(crate) fn decode_plain(block: &[u8], end: u64) -> Option<Box<PlainPage>> {
     let mut reader = Reader::new(block);
     let mut entries = Box::new([Entry::ABSENT; SLOTS]);
     for entry in entries.iter_mut() {
@@ -279,7 +279,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::format::entry::{Hole, Uniform};
+    use crate::store::format::entry::{Hole, UniformHole};
     use crate::store::limits::DEVICE_BLOCKS_MAX;
     use crate::testing::Prng;
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     /// A page after so many changes of every kind.
-    fn page(seed: u64, changes: u32) -> Plain {
+    fn page(seed: u64, changes: u32) -> PlainPage {
         let mut prng = Prng::new(seed);
         let mut entries = [Entry::ABSENT; SLOTS];
         for _ in 0..changes {
@@ -304,7 +304,7 @@ mod tests {
             let longest = if prng.chance(1, 8) { SLOTS - start } else { 1 };
             let slots = &mut entries[start..start + prng.between(1, longest as u64) as usize];
             let version = Version::from_bits(prng.below(3));
-            let hole = |hole| Uniform { hole, version }.entry();
+            let hole = |hole| UniformHole { hole, version }.entry();
             match prng.below(8) {
                 0 => slots.fill(Entry::damaged(version)),
                 1 => slots.fill(hole(Hole::Zero)),
@@ -319,21 +319,21 @@ mod tests {
         #[test]
         fn a_packed_page_has_the_entries_of_the_plain_one(seed in any::<u64>(), changes in 0..200u32) {
             let entries = page(seed, changes);
-            let packed = Packed::of(&entries).unwrap();
-            prop_assert_eq!(Packed::bytes_of(&entries), Some(packed.bytes().len()));
+            let packed = PackedPage::of(&entries).unwrap();
+            prop_assert_eq!(PackedPage::bytes_of(&entries), Some(packed.bytes().len()));
             prop_assert_eq!(packed.unpack(), entries);
             prop_assert!((0..SLOTS).all(|slot| packed.get(slot) == entries[slot]));
-            prop_assert_eq!(Packed::decode(packed.bytes(), END), Some(packed));
+            prop_assert_eq!(PackedPage::decode(packed.bytes(), END), Some(packed));
         }
 
         #[test]
         fn nonsense_with_a_right_crc_is_refused_or_can_be_used(seed in any::<u64>(), at in 0..300usize, byte in any::<u8>()) {
-            let pages = [seed, !seed].map(|seed| Packed::of(&page(seed, 12)).unwrap());
+            let pages = [seed, !seed].map(|seed| PackedPage::of(&page(seed, 12)).unwrap());
             let mut block = vec![0; BLOCK_BYTES];
             PageBlock::encode_packed(&mut block, 0b101, pages.iter());
             block[at] = byte;
             if let Some(PageBlock::Packed(_, pages)) = PageBlock::decode(&block, crc32fast::hash(&block)) {
-                for page in pages.into_iter().filter_map(|bytes| Packed::decode(bytes, END)) {
+                for page in pages.into_iter().filter_map(|bytes| PackedPage::decode(bytes, END)) {
                     let entries = page.unpack();
                     prop_assert!((0..SLOTS).all(|slot| page.get(slot) == entries[slot]));
                     prop_assert!(entries.iter().filter_map(Entry::data_place).all(|place| (4..END).contains(&place)));
@@ -347,12 +347,12 @@ mod tests {
         let mut prng = Prng::new(1);
         let mut entries = [Entry::ABSENT; SLOTS];
         write(&mut entries, &mut prng);
-        assert_eq!(Packed::bytes_of(&entries), Some(1071));
+        assert_eq!(PackedPage::bytes_of(&entries), Some(1071));
         (1..=22).for_each(|step| write(&mut entries[step * 11..][..1], &mut prng));
-        assert_eq!(Packed::bytes_of(&entries), Some(1071 + 22 * 13));
+        assert_eq!(PackedPage::bytes_of(&entries), Some(1071 + 22 * 13));
         const { assert!(3 * (1071 + 22 * 13) <= PACKED_CAPACITY) };
         entries.chunks_mut(1).for_each(|one| write(one, &mut prng));
-        assert_eq!((Packed::bytes_of(&entries), Packed::of(&entries)), (None, None));
+        assert_eq!((PackedPage::bytes_of(&entries), PackedPage::of(&entries)), (None, None));
     }
 
     #[test]

@@ -57,20 +57,20 @@ pub struct Identity {
 
 /// Space at the end of a device that the store does not use. Its `Display` output explains the cause and the remedy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Unused {
+pub struct UnusedSpace {
     /// Number of blocks that the store uses.
     used: u64,
     /// Total number of blocks of the device.
     blocks: u64,
 }
 
-impl Unused {
+impl UnusedSpace {
     /// Returns the unused space at the end of a device, or `None` if all of it is used. Pass no `identity` for a device
     /// that is not yet formatted.
-    pub fn of(geometry: DiskGeometry, identity: Option<Identity>) -> Option<Unused> {
+    pub fn of(geometry: DiskGeometry, identity: Option<Identity>) -> Option<UnusedSpace> {
         let blocks = geometry.blocks;
         let used = identity.map_or(DEVICE_BLOCKS_MAX, |identity| identity.blocks);
-        (used < blocks).then_some(Unused { used, blocks })
+        (used < blocks).then_some(UnusedSpace { used, blocks })
     }
 
     /// Returns the size of the unused space in bytes.
@@ -79,7 +79,7 @@ impl Unused {
     }
 }
 
-impl fmt::Display for Unused {
+impl fmt::Display for UnusedSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.used {
             DEVICE_BLOCKS_MAX => "a device holds just under 256 TiB at the most. Split it into partitions",
@@ -300,7 +300,7 @@ pub enum Probe {
     /// The device holds non-Cairn data, which formatting would destroy.
     Foreign {
         /// Human-readable description of the detected content, such as "an XFS file system".
-        words: String,
+        description: String,
     },
     /// A Cairn device that is now smaller than when it was formatted.
     Truncated {
@@ -312,7 +312,7 @@ pub enum Probe {
     /// A Cairn device without a usable superblock.
     Damaged {
         /// Human-readable description of the problem.
-        words: String,
+        description: String,
     },
 }
 
@@ -360,8 +360,9 @@ pub fn probe(first: &[u8], last: &[u8], geometry: DiskGeometry) -> Probe {
     };
     if valid().any(|superblock| superblock.identity != best.identity && superblock.sequence == best.sequence) {
         return Probe::Damaged {
-            words: "its superblocks name different devices: two devices were mixed, or one was copied over another"
-                .to_string(),
+            description:
+                "its superblocks name different devices: two devices were mixed, or one was copied over another"
+                    .to_string(),
         };
     }
     if best.identity.blocks > geometry.blocks {
@@ -378,7 +379,7 @@ fn probe_unusable(first: &[u8], last: &[u8], decoded: &[Result<Superblock, Super
     let errors: Vec<_> = ours.filter(|error| **error != SuperblockError::NoMagic).collect();
     if let Some(error) = errors.first() {
         return Probe::Damaged {
-            words: format!("no usable superblock is left; of the first one found, {error}"),
+            description: format!("no usable superblock is left; of the first one found, {error}"),
         };
     }
     if first.iter().chain(last).all(|byte| *byte == 0) {
@@ -391,7 +392,7 @@ fn probe_unusable(first: &[u8], last: &[u8], decoded: &[Result<Superblock, Super
         return Probe::Unfinished;
     }
     Probe::Foreign {
-        words: foreign_message(first).to_string(),
+        description: foreign_message(first).to_string(),
     }
 }
 
@@ -402,7 +403,7 @@ pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
         return Probe::Blank;
     }
     let has = |at: usize, magic: &[u8]| first.get(at..).is_some_and(|rest| rest.starts_with(magic));
-    let words = if has(0x1_0040, b"_BHRfS_M") {
+    let description = if has(0x1_0040, b"_BHRfS_M") {
         "a Btrfs file system"
     } else if has(0x8001, b"CD001") {
         "an ISO 9660 image"
@@ -410,7 +411,7 @@ pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
         "data of something else in the MiB at its start or its end"
     };
     Probe::Foreign {
-        words: words.to_string(),
+        description: description.to_string(),
     }
 }
 
@@ -446,13 +447,13 @@ fn foreign_message(first: &[u8]) -> &'static str {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_device_that_is_not_used_whole_says_so() {
+    fn a_partly_used_device_reports_unused_space() {
         let geometry = |blocks| DiskGeometry {
             blocks,
             volatile_cache: true,
         };
-        assert_eq!(Unused::of(geometry(1 << 35), None), None);
-        let unused = Unused::of(geometry(DEVICE_BLOCKS_MAX + (1 << 28)), None).unwrap();
+        assert_eq!(UnusedSpace::of(geometry(1 << 35), None), None);
+        let unused = UnusedSpace::of(geometry(DEVICE_BLOCKS_MAX + (1 << 28)), None).unwrap();
         assert_eq!(unused.bytes(), 1 << 40);
         assert!(unused.to_string().contains("partitions"), "{unused}");
     }
@@ -528,10 +529,10 @@ mod tests {
         assert_eq!(probe(&zero, &last, GEOMETRY), Probe::Blank);
         let mut ext4 = zero.clone();
         ext4[1080..1082].copy_from_slice(&[0x53, 0xef]);
-        let Probe::Foreign { words } = probe(&ext4, &last, GEOMETRY) else {
+        let Probe::Foreign { description } = probe(&ext4, &last, GEOMETRY) else {
             panic!("an ext4 file system is foreign")
         };
-        assert!(words.contains("ext4"));
+        assert!(description.contains("ext4"));
         let mut begun = zero.clone();
         begun[..BLOCK_BYTES].copy_from_slice(&mark());
         begun[600..700].fill(7);
@@ -540,10 +541,10 @@ mod tests {
         assert!(matches!(probe(&begun, &last, GEOMETRY), Probe::Foreign { .. }));
         let mut half = zero.clone();
         half[3 * BLOCK_BYTES..3 * BLOCK_BYTES + 8].copy_from_slice(b"CAIRNCKP");
-        let Probe::Foreign { words } = probe(&half, &last, GEOMETRY) else {
+        let Probe::Foreign { description } = probe(&half, &last, GEOMETRY) else {
             panic!("it may have held data before")
         };
-        assert!(words.contains("formatting did not end"), "{words}");
+        assert!(description.contains("formatting did not end"), "{description}");
         let short = DiskGeometry {
             blocks: BLOCKS - 1,
             ..GEOMETRY

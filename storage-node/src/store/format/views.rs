@@ -26,9 +26,9 @@ pub(crate) enum ViewsEntry {
         is_last: bool,
         bytes: Vec<u8>,
     },
-    Whole(GroupId, Version),
+    SyncedThrough(GroupId, Version),
     Removal(GroupId, Removal),
-    Astray(GroupId),
+    Inconsistent(GroupId),
 }
 
 impl ViewsEntry {
@@ -46,9 +46,9 @@ impl ViewsEntry {
     pub(super) fn number(&self) -> u8 {
         match self {
             ViewsEntry::TablePiece { .. } => 12,
-            ViewsEntry::Whole(..) => 13,
+            ViewsEntry::SyncedThrough(..) => 13,
             ViewsEntry::Removal(..) => 14,
-            ViewsEntry::Astray(_) => 15,
+            ViewsEntry::Inconsistent(_) => 15,
         }
     }
 
@@ -59,16 +59,16 @@ impl ViewsEntry {
                 out.put_u32(u32::from(*is_last));
                 out.put_bytes(bytes);
             }
-            ViewsEntry::Whole(group, version) => {
+            ViewsEntry::SyncedThrough(group, version) => {
                 put_group(out, *group);
                 out.put_u64(version.to_bits());
             }
             ViewsEntry::Removal(group, removal) => {
                 put_group(out, *group);
                 out.put_u64(removal.next.0);
-                out.put_u32(u32::from(removal.has_dead_line));
+                out.put_u32(u32::from(removal.has_dead_branch));
             }
-            ViewsEntry::Astray(group) => put_group(out, *group),
+            ViewsEntry::Inconsistent(group) => put_group(out, *group),
         }
     }
 
@@ -79,15 +79,15 @@ impl ViewsEntry {
                 is_last: get_flag(body)?,
                 bytes: body.bytes(body.remaining())?.to_vec(),
             },
-            13 => ViewsEntry::Whole(get_group(body)?, Version::from_bits(body.u64()?)),
+            13 => ViewsEntry::SyncedThrough(get_group(body)?, Version::from_bits(body.u64()?)),
             14 => ViewsEntry::Removal(
                 get_group(body)?,
                 Removal {
                     next: StackNumber(body.u64()?),
-                    has_dead_line: get_flag(body)?,
+                    has_dead_branch: get_flag(body)?,
                 },
             ),
-            15 => ViewsEntry::Astray(get_group(body)?),
+            15 => ViewsEntry::Inconsistent(get_group(body)?),
             _ => return Err(DecodeError::Invalid("entry type")),
         })
     }

@@ -2,23 +2,23 @@
 
 use std::ops::Range;
 
-use cairn_proto::block::Apply;
+use cairn_proto::block::ApplyMode;
 use cairn_proto::ids::{Generation, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
-use crate::store::Few;
-use crate::store::format::entry::{Entry, Hole, Uniform};
-use crate::store::format::note::Subject;
-use crate::store::format::page::Plain;
-use crate::store::format::record::{Moved, Record, Target};
-use crate::store::index::change::{MergeCounts, Pages};
+use crate::store::InlineVec;
+use crate::store::format::entry::{Entry, Hole, UniformHole};
+use crate::store::format::note::NoteSubject;
+use crate::store::format::page::PlainPage;
+use crate::store::format::record::{BlockMove, Record, Target};
+use crate::store::index::change::{MergeCounts, PageEditor};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, slot_of};
 use crate::store::index::leaf::{LEAF_CAPACITY, Leaf, LeafSize, LeafState};
 use crate::store::index::put::Put;
-use crate::store::index::resident::{Resident, uniform};
-use crate::store::index::shown::Entries;
+use crate::store::index::resident::{ResidentPage, uniform};
+use crate::store::index::visible::Entries;
 use crate::store::index::{Effects, Index, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
 
@@ -48,7 +48,7 @@ impl Index {
             Record::Zero { at, version } => {
                 let hole = Hole::Zero;
                 let version = *version;
-                self.punch(at, Uniform { hole, version }, Apply::IfNewer, effects);
+                self.punch(at, UniformHole { hole, version }, ApplyMode::IfNewer, effects);
             }
             Record::Discard { at, version } => {
                 let version = if self.planted.is(Planted::ForgetTombstones) {
@@ -57,27 +57,31 @@ impl Index {
                     *version
                 };
                 let hole = Hole::Absent;
-                self.punch(at, Uniform { hole, version }, Apply::IfNewer, effects);
+                self.punch(at, UniformHole { hole, version }, ApplyMode::IfNewer, effects);
             }
             Record::ResyncHole { at, hole, generation } => {
-                self.punch(at, *hole, Apply::Resync(*generation), effects);
+                self.punch(at, *hole, ApplyMode::Resync(*generation), effects);
             }
             Record::Seal { volume, generation } => self.seal(*volume, *generation),
-            Record::Note { subject, note } => drop(self.keep_note(*subject, note)),
+            Record::Note { subject, note } => drop(self.put_note(*subject, note)),
             Record::Replica {
                 group,
                 role,
                 epoch,
                 config,
             } => {
-                self.notes.put(Subject::Group(*group), config.clone());
+                self.notes.put(NoteSubject::Group(*group), config.clone());
                 let replica = self.replicas.entry(*group).or_default();
                 (replica.role, replica.epoch) = (*role, *epoch);
             }
             Record::DropReplica { group } => self.drop_replica(*group),
-            Record::Views { volume, table, whole } => self.set_views(*volume, table.as_ref(), whole),
+            Record::Views {
+                volume,
+                table,
+                synced_through,
+            } => self.set_views(*volume, table.as_ref(), synced_through),
             Record::Reclaim { key, pages } => self.reclaim(*key, pages.clone(), effects),
-            Record::Reclaimed { group } => self.reclaimed(*group, effects),
+            Record::Reclaimed { group } => self.finish_reclaim(*group, effects),
             Record::Remove { key, pages } => self.remove_stacks(*key, pages.clone(), effects),
             Record::Removed { group } => self.end_removal(*group),
             Record::Move { at, moves } if self.has_table(at.group) => self.move_shared(at, moves, effects),
@@ -100,7 +104,7 @@ impl Index {
         }
     }
 
-    fn move_blocks(&mut self, at: &Target, moves: &[Moved], effects: &mut Effects) {
+    fn move_blocks(&mut self, at: &Target, moves: &[BlockMove], effects: &mut Effects) {
         for (block, moved) in (at.range.start()..).zip(moves) {
             match self.entry(at.key(), block) {
                 Some(mut entry)
@@ -121,8 +125,8 @@ impl Index {
     fn seal(&mut self, volume: VolumeId, generation: Generation) {
         if generation == Generation::NONE {
             self.seals.remove(&volume);
-            self.tables.forget_volume(volume);
-            self.notes.remove(Subject::Volume(volume));
+            self.tables.remove_volume(volume);
+            self.notes.remove(NoteSubject::Volume(volume));
         } else {
             let held = self.seals.entry(volume).or_default();
             *held = (*held).max(generation);
@@ -136,7 +140,7 @@ impl Index {
         &mut self,
         key: ChunkKey,
         effects: &mut Effects,
-        change: impl FnOnce(&mut Chunk, &mut Pages<'_>) -> i64,
+        change: impl FnOnce(&mut Chunk, &mut PageEditor<'_>) -> i64,
     ) {
         let mut found = self.leaves.range_mut(..=key).next_back();
         if found.as_ref().is_some_and(|(_, leaf)| leaf.epoch != self.epoch) {
@@ -153,7 +157,7 @@ impl Index {
         let chunk = self.chunks.entry(key).or_insert(Chunk::NEVER);
         let before = LeafSize::of(chunk);
         let mut merges = MergeCounts::default();
-        let mut pages = Pages {
+        let mut pages = PageEditor {
             chunk: key,
             epoch: self.epoch,
             planted: self.planted,
@@ -181,12 +185,12 @@ impl Index {
     }
 
     /// Compresses the index pages that were unpacked longest ago, until at most `open_max` remain unpacked.
-    pub(crate) fn pack_opened(&mut self, open_max: usize) {
+    pub(crate) fn pack_oldest(&mut self, open_max: usize) {
         while self.cache.opened.len() > open_max {
             let key = self.cache.opened.pop_front().expect("it is not empty");
             let chunk = self.chunks.get_mut(&key.chunk);
             if let Some(Page::Resident(page)) = chunk.and_then(|chunk| chunk.pages.get_mut(&key.page)) {
-                self.cache.reform(page, self.epoch, Resident::pack);
+                self.cache.convert(page, self.epoch, ResidentPage::pack);
             }
         }
     }
@@ -207,7 +211,7 @@ impl Index {
         let (from, leaf) = self.leaf_of(key);
         match leaf.state {
             LeafState::Loaded => {}
-            LeafState::Broken => return false,
+            LeafState::Lost => return false,
             LeafState::OnDisk(_) => panic!("leaf {from:?} is loaded before it is used"),
         }
         self.preserve_leaf(from);
@@ -215,7 +219,7 @@ impl Index {
         leaf.used.set(true);
         leaf.epoch = self.epoch;
         self.dirty_chunk_memory += leaf.size.memory;
-        effects.stale_leaves.extend(leaf.home.take().map(|home| home.place));
+        effects.stale_leaves.extend(leaf.pointer.take().map(|home| home.place));
         self.dirty_leaves.insert(from);
         true
     }
@@ -260,7 +264,7 @@ impl Index {
 
     pub(super) fn set(&mut self, at: &Target, mut entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
         if self.has_table(at.group) {
-            return self.put(at, Put::Entries(&entries.collect::<Few<_>>()), effects);
+            return self.put(at, Put::Entries(&entries.collect::<InlineVec<_>>()), effects);
         }
         let key = at.key();
         let epoch = self.epoch;
@@ -288,12 +292,12 @@ impl Index {
     }
 
     /// Writes the hole `to` over the blocks of `at` that it may replace under the rule `apply`.
-    fn punch(&mut self, at: &Target, to: Uniform, apply: Apply, effects: &mut Effects) {
+    fn punch(&mut self, at: &Target, to: UniformHole, apply: ApplyMode, effects: &mut Effects) {
         if self.has_table(at.group) {
             return self.put(at, Put::Hole(to, apply), effects);
         }
         let forget =
-            self.planted.is(Planted::ForgetTombstones) && apply == Apply::IfNewer && to.version == Version::ZERO;
+            self.planted.is(Planted::ForgetTombstones) && apply == ApplyMode::IfNewer && to.version == Version::ZERO;
         // With the planted bug, a discard that has lost its version replaces every block.
         let gives_way = |held: Version| forget || apply.applies(held, to.version);
         self.change(at.key(), effects, |chunk, pages| {
@@ -312,30 +316,30 @@ impl Index {
                     chunk.floor = to;
                 }
             }
-            drop_what_the_floor_says(chunk);
+            drop_pages_at_floor(chunk);
             delta
         });
     }
 }
 
-impl Pages<'_> {
-    /// Writes the hole `to` over those `slots` of `page` whose version satisfies `gives_way`. Returns the change in the
+impl PageEditor<'_> {
+    /// Writes the hole `to` over those `slots` of `page` whose version satisfies `hole_effect`. Returns the change in the
     /// number of data blocks.
     fn punch(
         &mut self,
         chunk: &mut Chunk,
         page: u8,
         slots: Range<usize>,
-        to: Uniform,
+        to: UniformHole,
         gives_way: impl Fn(Version) -> bool,
     ) -> i64 {
-        let whole = slots.len() == PAGE_ENTRIES as usize;
+        let synced_through = slots.len() == PAGE_ENTRIES as usize;
         match chunk.pages.get_or_insert(page, Page::Uniform(chunk.floor)) {
-            Page::Uniform(uniform) if whole && gives_way(uniform.version) => {
+            Page::Uniform(uniform) if synced_through && gives_way(uniform.version) => {
                 *uniform = to;
                 return 0;
             }
-            Page::Uniform(uniform) if whole || !gives_way(uniform.version) => return 0,
+            Page::Uniform(uniform) if synced_through || !gives_way(uniform.version) => return 0,
             _ => {}
         }
         let is_changed =
@@ -359,17 +363,17 @@ impl Pages<'_> {
     }
 
     /// Replaces `page` with the uniform `hole`, if given, which needs no per-block entries.
-    fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<Uniform>) {
+    fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<UniformHole>) {
         if let Some(hole) = hole {
             self.release(chunk, page);
-            *chunk.pages.get_or_insert(page, Page::Broken) = Page::Uniform(hole);
+            *chunk.pages.get_or_insert(page, Page::Lost) = Page::Uniform(hole);
         }
     }
 }
 
 /// Sets the index entries of `blocks` in `page` from `entries`. Returns the change in the number of data blocks.
 fn replace(
-    page: &mut Plain,
+    page: &mut PlainPage,
     blocks: Range<u32>,
     entries: &mut impl Iterator<Item = Entry>,
     effects: &mut Effects,
@@ -383,9 +387,9 @@ fn replace(
 }
 
 /// Raises the version of the chunk's absent blocks to at least `version`.
-fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
-    let raised = |uniform: Uniform| match uniform.hole {
-        Hole::Absent => Uniform {
+fn raise(chunk: &mut Chunk, version: Version, pages: &mut PageEditor<'_>) -> i64 {
+    let raised = |uniform: UniformHole| match uniform.hole {
+        Hole::Absent => UniformHole {
             version: uniform.version.max(version),
             ..uniform
         },
@@ -396,7 +400,7 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
         match chunk.pages.get_mut(&page).expect("a page of the chunk") {
             Page::Uniform(uniform) => *uniform = raised(*uniform),
             Page::OnDisk(_) => panic!("{:?} is loaded before it is used", pages.chunk.page(page)),
-            Page::Broken => {}
+            Page::Lost => {}
             Page::Resident(_) => {
                 if Entries::of(chunk, page).is_some_and(|held| held.any(lower)) {
                     let entries = pages.materialise(chunk, page).expect("it is in memory");
@@ -413,12 +417,12 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
     }
     chunk.floor = raised(chunk.floor);
     chunk.newest = chunk.newest.max(version);
-    drop_what_the_floor_says(chunk);
+    drop_pages_at_floor(chunk);
     0
 }
 
 /// Removes uniform pages that equal the chunk's floor (its default hole), since they need not be listed.
-fn drop_what_the_floor_says(chunk: &mut Chunk) {
+fn drop_pages_at_floor(chunk: &mut Chunk) {
     for page in chunk.pages.keys() {
         if matches!(chunk.pages.get(&page), Some(Page::Uniform(uniform)) if *uniform == chunk.floor) {
             chunk.pages.remove(page);

@@ -9,12 +9,12 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 
 use crate::store::format::entry::Entry;
-use crate::store::format::page::Plain;
+use crate::store::format::page::PlainPage;
 use crate::store::format::record::Target;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, page_of, slot_of};
 use crate::store::index::page_table::ones;
-use crate::store::index::resident::{Resident, allocated};
-use crate::store::index::stack::Needs;
+use crate::store::index::resident::{ResidentPage, allocated};
+use crate::store::index::stack::RequiredParts;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::{CHUNK_CHANGES_MAX, ENTRY_BYTES, PAGES_PER_CHUNK, StoreLimits};
 
@@ -37,8 +37,8 @@ pub(crate) struct Buffer {
 
 /// The entries of an index page with its buffered changes applied.
 #[derive(Debug)]
-pub(crate) struct Merged {
-    pub(crate) entries: Plain,
+pub(crate) struct MergedPage {
+    pub(crate) entries: PlainPage,
     /// Device blocks whose data the buffered changes have replaced. They stay allocated until the merge.
     pub(crate) replaced: Vec<u64>,
 }
@@ -85,7 +85,7 @@ impl Buffer {
     }
 
     /// Returns a copy with only the changes of `page`, for a caller that reads that page later.
-    pub(crate) fn only(&self, page: u8) -> Buffer {
+    pub(crate) fn clone_page(&self, page: u8) -> Buffer {
         Buffer {
             born_above: self.born_above,
             changes: self.of_page(page).to_vec(),
@@ -106,18 +106,18 @@ impl Buffer {
     }
 
     /// Returns the entries of `base`, which is index page number `page`, with the buffered changes applied.
-    pub(crate) fn merged(&self, page: u8, base: &Resident) -> Merged {
+    pub(crate) fn merged(&self, page: u8, base: &ResidentPage) -> MergedPage {
         let mut entries = base.entries();
         let mut replaced = Vec::new();
         for change in self.of_page(page) {
             let hidden = std::mem::replace(&mut entries[change.slot()], change.entry);
             replaced.extend(hidden.data_place().filter(|_| self.owns(hidden)));
         }
-        Merged { entries, replaced }
+        MergedPage { entries, replaced }
     }
 
     /// Whether the buffer can accept `count` more changes for a view that began at snapshot version `born_above`.
-    fn takes(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
+    fn can_accept(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
         self.len() + count <= changes_max && (self.changes.is_empty() || self.born_above == born_above)
     }
 
@@ -179,7 +179,7 @@ impl Buffer {
     }
 }
 
-impl Merged {
+impl MergedPage {
     /// Returns all data blocks that the page keeps allocated, including those replaced by buffered changes.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         let shown = self.entries.iter().filter_map(Entry::data_place);
@@ -201,7 +201,7 @@ impl Chunk {
         let mut homeless = 0;
         let mut homes = Vec::with_capacity(self.pages.len());
         for (number, page) in self.pages.iter() {
-            match page.home() {
+            match page.pointer() {
                 Some(home) => homes.push((home.place, number)),
                 None => homeless |= u64::from(counts[usize::from(number)] > 0) << number,
             }
@@ -243,7 +243,7 @@ impl Index {
         let is_clean = match chunk.pages.get(&key.page) {
             Some(Page::OnDisk(_)) => true,
             Some(Page::Resident(page)) => page.epoch != self.epoch,
-            None | Some(Page::Uniform(_) | Page::Broken) => false,
+            None | Some(Page::Uniform(_) | Page::Lost) => false,
         };
         let table = self.views(at.group.volume);
         let count = at.range.count() as usize;
@@ -253,7 +253,7 @@ impl Index {
             && table.view_of_version(version) == Some(at.layer)
             && chunk
                 .buffer
-                .takes(count + beside(), table.born_above(at.layer), limits.chunk_changes_max())
+                .can_accept(count + beside(), table.born_above(at.layer), limits.chunk_changes_max())
     }
 
     /// Adds the entries of a write to its chunk's change buffer. The leaf must be in memory, but the index page need
@@ -264,7 +264,7 @@ impl Index {
         let chunk = self.chunks.get(&key.chunk);
         let fits = chunk.is_some_and(|chunk| {
             let count = at.range.count() as usize;
-            chunk.buffer.takes(count, born_above, CHUNK_CHANGES_MAX)
+            chunk.buffer.can_accept(count, born_above, CHUNK_CHANGES_MAX)
         });
         match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
             Some(Page::OnDisk(_) | Page::Resident(_)) if fits => {}
@@ -272,9 +272,9 @@ impl Index {
             None | Some(Page::Uniform(_) | Page::Resident(_)) => return self.set(at, entries, effects),
             // The page was lost after the write was planned, or replay has kept the changes of another lost page. The
             // data stays allocated, because a later replay may be able to read everything.
-            Some(Page::OnDisk(_) | Page::Broken) => {
+            Some(Page::OnDisk(_) | Page::Lost) => {
                 effects.used.extend(entries.filter_map(|entry| entry.data_place()));
-                return self.lose_pages([key], effects);
+                return self.mark_pages_lost([key], effects);
             }
         }
         let mut len = 0;
@@ -292,15 +292,15 @@ impl Index {
             len = chunk.buffer.len();
             delta
         });
-        if len >= self.crowded_from {
-            self.crowded.insert(key.chunk);
+        if len >= self.nearly_full_threshold {
+            self.nearly_full.insert(key.chunk);
         }
     }
 
     /// Returns the pages and leaves that a merge record for the bitmask `pages` needs. With `pages` zero, returns those
     /// that a buffered write needs.
-    pub(super) fn needs_to_merge(&self, key: ChunkKey, pages: u64) -> Needs {
-        let mut needs = Needs::default();
+    pub(super) fn needs_to_merge(&self, key: ChunkKey, pages: u64) -> RequiredParts {
+        let mut needs = RequiredParts::default();
         needs.add_leaves(self, key..=key);
         needs.for_freeing.extend(ones(pages).map(|page| key.page(page)));
         needs
@@ -319,24 +319,24 @@ impl Index {
         if self
             .chunks
             .get(&key)
-            .is_none_or(|chunk| chunk.buffer.len() < self.crowded_from)
+            .is_none_or(|chunk| chunk.buffer.len() < self.nearly_full_threshold)
         {
-            self.crowded.remove(&key);
+            self.nearly_full.remove(&key);
         }
     }
 
     /// Removes and returns up to `count_max` chunks whose change buffers are nearly full. The caller puts back any that
     /// it cannot merge yet.
-    pub(crate) fn take_crowded(&mut self, count_max: usize) -> Vec<ChunkKey> {
-        let crowded = std::iter::from_fn(|| self.crowded.pop_first()).take(count_max);
+    pub(crate) fn take_nearly_full(&mut self, count_max: usize) -> Vec<ChunkKey> {
+        let crowded = std::iter::from_fn(|| self.nearly_full.pop_first()).take(count_max);
         let is_crowded = |key: &ChunkKey| {
             let chunk = self.chunks.get(key);
-            chunk.is_some_and(|chunk| chunk.buffer.len() >= self.crowded_from)
+            chunk.is_some_and(|chunk| chunk.buffer.len() >= self.nearly_full_threshold)
         };
         crowded.filter(is_crowded).collect()
     }
 
-    pub(crate) fn put_crowded_back(&mut self, key: ChunkKey) {
-        self.crowded.insert(key);
+    pub(crate) fn requeue_nearly_full(&mut self, key: ChunkKey) {
+        self.nearly_full.insert(key);
     }
 }

@@ -6,12 +6,12 @@ use std::collections::{BTreeSet, VecDeque};
 use cairn_proto::ids::Version;
 use cairn_proto::planted::Planted;
 
-use crate::store::format::page::Plain;
+use crate::store::format::page::PlainPage;
 use crate::store::index::Effects;
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, PageKey};
-use crate::store::index::freeze::Frozen;
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, PagePointer};
+use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::page_table::ones;
-use crate::store::index::resident::Resident;
+use crate::store::index::resident::ResidentPage;
 
 /// Accounting of the index pages that are in memory.
 #[derive(Debug, Default)]
@@ -31,12 +31,12 @@ pub(super) struct Cache {
 }
 
 /// Index state borrowed while the pages of one chunk are being modified.
-pub(crate) struct Pages<'a> {
+pub(crate) struct PageEditor<'a> {
     pub(super) chunk: ChunkKey,
     pub(super) epoch: u64,
     pub(super) planted: Planted,
     pub(super) cache: &'a mut Cache,
-    pub(super) frozen: &'a mut Frozen,
+    pub(super) frozen: &'a mut FrozenIndex,
     pub(super) merges: &'a mut MergeCounts,
     pub(crate) effects: &'a mut Effects,
 }
@@ -51,9 +51,9 @@ pub(super) struct MergeCounts {
 }
 
 impl Cache {
-    /// Packs or unpacks `page` with `reform`, and updates the memory accounting. `epoch` is the index's current epoch,
+    /// Packs or unpacks `page` with `convert`, and updates the memory accounting. `epoch` is the index's current epoch,
     /// which identifies dirty pages.
-    pub(super) fn reform(&mut self, page: &mut Resident, epoch: u64, reform: fn(&mut Resident)) {
+    pub(super) fn convert(&mut self, page: &mut ResidentPage, epoch: u64, reform: fn(&mut ResidentPage)) {
         let before = page.memory();
         reform(page);
         self.memory = self.memory + page.memory() - before;
@@ -62,12 +62,12 @@ impl Cache {
         }
     }
 
-    pub(super) fn add(&mut self, key: PageKey, page: &Resident) {
+    pub(super) fn add(&mut self, key: PageKey, page: &ResidentPage) {
         self.resident.insert(key);
         self.memory += page.memory();
     }
 
-    pub(super) fn remove(&mut self, key: PageKey, page: &Resident) {
+    pub(super) fn remove(&mut self, key: PageKey, page: &ResidentPage) {
         self.resident.remove(&key);
         self.memory -= page.memory();
         if self.dirty.remove(&key) {
@@ -76,7 +76,7 @@ impl Cache {
     }
 }
 
-impl Pages<'_> {
+impl PageEditor<'_> {
     /// Marks the in-memory `page` dirty before it is modified or removed. Other in-memory pages in the same device
     /// block become dirty too, so that the block is freed and they share a new one.
     pub(super) fn begin_change(&mut self, chunk: &mut Chunk, page: u8) {
@@ -87,14 +87,14 @@ impl Pages<'_> {
         }
         self.frozen
             .encode_block_of(self.chunk.page(page), chunk, self.cache, self.epoch);
-        let home = chunk.resident_mut(page).home;
+        let home = chunk.resident_mut(page).pointer;
         let mut is_left = true;
         for page in ones(home.map_or(1 << page, |home| chunk.pages_at(home))) {
             let Some(Page::Resident(resident)) = chunk.pages.get_mut(&page) else {
                 is_left = false;
                 continue;
             };
-            (resident.home, resident.epoch) = (None, self.epoch);
+            (resident.pointer, resident.epoch) = (None, self.epoch);
             self.cache.dirty.insert(self.chunk.page(page));
             self.cache.dirty_memory += resident.memory();
         }
@@ -106,24 +106,24 @@ impl Pages<'_> {
 
     /// Returns the unpacked entries of `page` for modification, creating them if it was a uniform hole. Its buffered
     /// changes are merged first (rule B2). Returns `None` if the page is lost.
-    pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut Plain> {
+    pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut PlainPage> {
         let key = self.chunk.page(page);
         let changes = chunk.buffer.take(page);
         let state = chunk.pages.get_or_insert(page, Page::Uniform(chunk.floor));
         match state {
             Page::Uniform(uniform) => {
-                let resident = Box::new(Resident::new(*uniform));
+                let resident = Box::new(ResidentPage::new(*uniform));
                 self.cache.add(key, &resident);
                 *state = Page::Resident(resident);
             }
             Page::Resident(_) => {}
-            Page::Broken => return None,
+            Page::Lost => return None,
             Page::OnDisk(_) => panic!("{key:?} is loaded before it is used"),
         }
         self.begin_change(chunk, page);
         let resident = chunk.resident_mut(page);
         if resident.entries_mut().is_none() {
-            self.cache.reform(resident, self.epoch, Resident::open);
+            self.cache.convert(resident, self.epoch, ResidentPage::unpack);
             self.cache.opened.push_back(key);
         }
         for change in changes {
@@ -141,30 +141,30 @@ impl Pages<'_> {
     }
 
     /// Removes `page` from the chunk's layer, without freeing the data that it references.
-    pub(super) fn take_out(&mut self, chunk: &mut Chunk, page: u8) {
+    pub(super) fn detach(&mut self, chunk: &mut Chunk, page: u8) {
         self.release(chunk, page);
         chunk.take(page);
     }
 
     /// Releases the memory and on-disk location of `page`, and the data that its buffered changes have replaced. Leaves
-    /// `Page::Broken` as a placeholder for the caller to replace.
+    /// `Page::Lost` as a placeholder for the caller to replace.
     pub(super) fn release(&mut self, chunk: &mut Chunk, page: u8) {
         match chunk.pages.get(&page) {
             None | Some(Page::Uniform(_)) => return,
             Some(Page::Resident(_)) if chunk.buffer.of_page(page).is_empty() => self.begin_change(chunk, page),
             Some(Page::Resident(_)) => _ = self.materialise(chunk, page),
-            Some(Page::OnDisk(_) | Page::Broken) => _ = chunk.buffer.take(page),
+            Some(Page::OnDisk(_) | Page::Lost) => _ = chunk.buffer.take(page),
         }
-        match std::mem::replace(chunk.pages.get_or_insert(page, Page::Broken), Page::Broken) {
+        match std::mem::replace(chunk.pages.get_or_insert(page, Page::Lost), Page::Lost) {
             Page::Resident(resident) => self.cache.remove(self.chunk.page(page), &resident),
-            Page::OnDisk(home) => self.leave(chunk, home),
-            Page::Uniform(_) | Page::Broken => {}
+            Page::OnDisk(home) => self.release_block(chunk, home),
+            Page::Uniform(_) | Page::Lost => {}
         }
     }
 
-    /// Marks the device block `home` as unused by the next checkpoint, unless another page of `chunk` is still stored
+    /// Marks the device block `pointer` as unused by the next checkpoint, unless another page of `chunk` is still stored
     /// in it.
-    pub(super) fn leave(&mut self, chunk: &Chunk, home: Home) {
+    pub(super) fn release_block(&mut self, chunk: &Chunk, home: PagePointer) {
         if chunk.pages_at(home) == 0 {
             self.effects.stale.push(home.place);
         }

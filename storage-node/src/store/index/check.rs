@@ -13,12 +13,12 @@ impl Index {
     /// Panics if the index's counters and sets disagree with its actual content.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         self.check_places(space);
-        assert!(self.layers_are_counted(), "{:?} of {:?}", self.layers, self.replicas);
+        assert!(self.counts_are_consistent(), "{:?} of {:?}", self.layers, self.replicas);
         let mut resident = 0;
         let mut memory = 0;
         let mut dirty_memory = 0;
         for (key, chunk) in &self.chunks {
-            assert!(!chunk.is_never(), "{key:?} says nothing");
+            assert!(!chunk.is_unwritten(), "{key:?} says nothing");
             assert!(
                 ones(chunk.buffer.mask()).all(|page| chunk.is_listed(page)),
                 "{key:?} has changes of a hole"
@@ -33,7 +33,7 @@ impl Index {
                 memory += page_state.memory();
                 dirty_memory += usize::from(dirty) * page_state.memory();
                 let waits = self.frozen.block_of(key).is_some();
-                assert_eq!(page_state.home.is_none(), dirty || waits, "the home of {key:?}");
+                assert_eq!(page_state.pointer.is_none(), dirty || waits, "the home of {key:?}");
             }
         }
         assert_eq!(resident, self.cache.resident.len(), "pages in memory");
@@ -52,7 +52,7 @@ impl Index {
         for (from, leaf) in &self.leaves {
             let mut size = match leaf.state {
                 LeafState::OnDisk(_) => leaf.size.stored(),
-                LeafState::Loaded | LeafState::Broken => LeafSize::default(),
+                LeafState::Loaded | LeafState::Lost => LeafSize::default(),
             };
             self.chunks_in(*from).for_each(|(_, chunk)| size.add(chunk));
             assert_eq!(size, leaf.size, "the size of leaf {from:?}");
@@ -96,7 +96,7 @@ impl Index {
             let homes: BTreeSet<u64> = chunk
                 .pages
                 .values()
-                .filter_map(|page| Some(page.home()?.place))
+                .filter_map(|page| Some(page.pointer()?.place))
                 .collect();
             homes.into_iter().for_each(|place| own(place, key));
             for (number, page) in chunk.pages.iter() {
@@ -110,7 +110,7 @@ impl Index {
                         merged.replaced.into_iter().for_each(|place| own(place, key));
                         shown.extend(merged.entries.into_iter().enumerate());
                     }
-                    Page::Uniform(_) | Page::Broken => {}
+                    Page::Uniform(_) | Page::Lost => {}
                 }
                 for (slot, entry) in shown {
                     assert!(entry.version() <= chunk.newest, "{key:?} has {entry:?}");
@@ -119,7 +119,7 @@ impl Index {
                         own(place, key);
                     }
                 }
-                is_all_known &= !matches!(page, Page::OnDisk(_) | Page::Broken);
+                is_all_known &= !matches!(page, Page::OnDisk(_) | Page::Lost);
             }
         }
         if is_all_known {

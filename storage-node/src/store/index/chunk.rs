@@ -6,14 +6,14 @@ use std::ops::RangeInclusive;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 
-use crate::store::format::entry::{Entry, Uniform};
-use crate::store::format::page::Plain;
+use crate::store::format::entry::{Entry, UniformHole};
+use crate::store::format::page::PlainPage;
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 use crate::store::format::record::{get_group, put_group};
 use crate::store::index::buffer::{BUFFER_BYTES_MAX, Buffer};
 use crate::store::index::page_table::{PageTable, ones};
-use crate::store::index::resident::Resident;
-use crate::store::index::shown::Entries;
+use crate::store::index::resident::ResidentPage;
+use crate::store::index::visible::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
 /// Index key of one chunk in one layer of a group. Its ordering is the order in which blocks are listed.
@@ -33,7 +33,7 @@ pub(crate) struct PageKey {
 
 /// On-disk location and CRC of an index leaf or page. Pages of one chunk may share a device block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Home {
+pub(crate) struct PagePointer {
     pub(crate) place: u64,
     pub(crate) crc: u32,
 }
@@ -42,20 +42,20 @@ pub(crate) struct Home {
 /// the chunk's floor.
 #[derive(Clone, Debug)]
 pub(crate) enum Page {
-    Uniform(Uniform),
-    Resident(Box<Resident>),
-    OnDisk(Home),
+    Uniform(UniformHole),
+    Resident(Box<ResidentPage>),
+    OnDisk(PagePointer),
     /// The page could not be read back, so the state of its blocks is unknown.
-    Broken,
+    Lost,
 }
 
 impl Page {
     /// Returns the on-disk location of the page's current content, or `None` if the page is dirty, uniform or lost.
-    pub(crate) fn home(&self) -> Option<Home> {
+    pub(crate) fn pointer(&self) -> Option<PagePointer> {
         match self {
             Page::OnDisk(home) => Some(*home),
-            Page::Resident(resident) => resident.home,
-            Page::Uniform(_) | Page::Broken => None,
+            Page::Resident(resident) => resident.pointer,
+            Page::Uniform(_) | Page::Lost => None,
         }
     }
 }
@@ -63,7 +63,7 @@ impl Page {
 /// The index of one chunk in one layer.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
-    pub(crate) floor: Uniform,
+    pub(crate) floor: UniformHole,
     pub(crate) pages: PageTable,
     /// Bitmask of the pages to which `floor` does not apply. Unless such a page is listed in `pages`, this layer does
     /// not have it (rule V6).
@@ -76,7 +76,7 @@ pub(crate) struct Chunk {
 
 impl Chunk {
     pub(crate) const NEVER: Chunk = Chunk {
-        floor: Uniform::NEVER,
+        floor: UniformHole::NEVER,
         pages: PageTable::EMPTY,
         off_floor: 0,
         newest: Version::ZERO,
@@ -85,7 +85,7 @@ impl Chunk {
 
     /// Returns the bitmask of the unlisted pages that take the value of the chunk's `floor`.
     fn at_floor(&self) -> u64 {
-        if self.floor == Uniform::NEVER {
+        if self.floor == UniformHole::NEVER {
             0
         } else {
             !(self.off_floor | self.pages.mask())
@@ -111,15 +111,15 @@ impl Chunk {
     pub(crate) fn take(&mut self, page: u8) -> Option<Page> {
         self.off_floor |= 1 << page;
         if self.at_floor() == 0 {
-            (self.floor, self.off_floor) = (Uniform::NEVER, 0);
+            (self.floor, self.off_floor) = (UniformHole::NEVER, 0);
         }
         self.pages.remove(page)
     }
 
     /// Adds `page` as a uniform `hole`. If the chunk has no `floor` yet, this hole becomes the floor.
-    pub(crate) fn add_hole(&mut self, page: u8, hole: Uniform) {
+    pub(crate) fn add_hole(&mut self, page: u8, hole: UniformHole) {
         self.pages.get_or_insert(page, Page::Uniform(hole));
-        if hole == Uniform::NEVER || ![Uniform::NEVER, hole].contains(&self.floor) {
+        if hole == UniformHole::NEVER || ![UniformHole::NEVER, hole].contains(&self.floor) {
             return;
         }
         (self.off_floor, self.floor) = (!self.at_floor(), hole);
@@ -138,7 +138,7 @@ impl Chunk {
 
     /// Returns the entries of `page` for direct modification, if it is already dirty in `epoch`, unpacked, and without
     /// buffered changes.
-    pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut Plain> {
+    pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut PlainPage> {
         let has_changes = !self.buffer.of_page(page).is_empty();
         match self.pages.get_mut(&page) {
             Some(Page::Resident(resident)) if resident.epoch == epoch && !has_changes => resident.entries_mut(),
@@ -147,22 +147,22 @@ impl Chunk {
     }
 
     /// Returns the in-memory state of `page`. Panics if the page is not in memory.
-    pub(super) fn resident_mut(&mut self, page: u8) -> &mut Resident {
+    pub(super) fn resident_mut(&mut self, page: u8) -> &mut ResidentPage {
         match self.pages.get_mut(&page) {
             Some(Page::Resident(resident)) => resident,
             other => panic!("page {page} is in memory, not {other:?}"),
         }
     }
 
-    /// Returns the bitmask of the pages stored in the device block `home`.
-    pub(crate) fn pages_at(&self, home: Home) -> u64 {
-        let pages = self.pages.iter().filter(|(_, page)| page.home() == Some(home));
+    /// Returns the bitmask of the pages stored in the device block `pointer`.
+    pub(crate) fn pages_at(&self, home: PagePointer) -> u64 {
+        let pages = self.pages.iter().filter(|(_, page)| page.pointer() == Some(home));
         pages.fold(0, |mask, (number, _)| mask | 1 << number)
     }
 
     /// Whether the chunk has no pages and no floor, as if never written. Such a chunk is omitted from its leaf.
-    pub(crate) fn is_never(&self) -> bool {
-        self.pages.is_empty() && self.floor == Uniform::NEVER
+    pub(crate) fn is_unwritten(&self) -> bool {
+        self.pages.is_empty() && self.floor == UniformHole::NEVER
     }
 
     /// Returns the encoded size of the chunk in a leaf, in bytes.
@@ -186,14 +186,14 @@ impl Chunk {
         for (number, page) in self.pages.iter() {
             match page {
                 Page::Uniform(uniform) => uniform.encode(out),
-                Page::OnDisk(home) => put_home(out, *home),
-                Page::Broken => {
+                Page::OnDisk(home) => put_pointer(out, *home),
+                Page::Lost => {
                     out.put_u8(3);
                     out.put_bytes(&[0; 11]);
                 }
                 Page::Resident(resident) => {
-                    put_home(out, resident.home.unwrap_or(Home { place: 0, crc: 0 }));
-                    if resident.home.is_none() {
+                    put_pointer(out, resident.pointer.unwrap_or(PagePointer { place: 0, crc: 0 }));
+                    if resident.pointer.is_none() {
                         let page = PageKey {
                             chunk: key,
                             page: number,
@@ -208,7 +208,7 @@ impl Chunk {
 
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<(ChunkKey, Chunk), DecodeError> {
         let key = ChunkKey::decode(reader)?;
-        let floor = Uniform::decode(reader)?;
+        let floor = UniformHole::decode(reader)?;
         let off_floor = reader.u64()?;
         let newest = Version::from_bits(reader.u64()?);
         let mask = reader.u64()?;
@@ -223,7 +223,7 @@ impl Chunk {
             newest,
             buffer: Buffer::decode(reader, end)?,
         };
-        if chunk.is_never() || !ones(chunk.buffer.mask()).all(|page| chunk.is_listed(page)) {
+        if chunk.is_unwritten() || !ones(chunk.buffer.mask()).all(|page| chunk.is_listed(page)) {
             return Err(DecodeError::Invalid("chunk"));
         }
         Ok((key, chunk))
@@ -297,7 +297,7 @@ impl ChunkKey {
     }
 }
 
-fn put_home(out: &mut Vec<u8>, home: Home) {
+fn put_pointer(out: &mut Vec<u8>, home: PagePointer) {
     out.put_u8(2);
     out.put_u8(0);
     put_place(out, home.place);
@@ -306,11 +306,11 @@ fn put_home(out: &mut Vec<u8>, home: Home) {
 
 fn decode_page(reader: &mut Reader<'_>, end: u64) -> Result<Page, DecodeError> {
     match reader.clone().u8()? {
-        0 | 1 => Uniform::decode(reader).map(Page::Uniform),
+        0 | 1 => UniformHole::decode(reader).map(Page::Uniform),
         2 => {
             reader.u8()?;
             reader.zeroes(1)?;
-            let home = Home {
+            let home = PagePointer {
                 place: get_place(reader)?,
                 crc: reader.u32()?,
             };
@@ -320,7 +320,7 @@ fn decode_page(reader: &mut Reader<'_>, end: u64) -> Result<Page, DecodeError> {
         3 => {
             reader.u8()?;
             reader.zeroes(11)?;
-            Ok(Page::Broken)
+            Ok(Page::Lost)
         }
         _ => Err(DecodeError::Invalid("page kind")),
     }

@@ -73,7 +73,7 @@ impl Index {
 
     /// Restores the damage marks removed by `take_damage`, for the `blocks` that are still visible in a view of the new
     /// table.
-    pub(super) fn put_damage_back(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
+    pub(super) fn restore_damage(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
         for (key, block, entry) in blocks {
             if let Some(key) = self
                 .birth_key(key, entry.version())
@@ -86,7 +86,7 @@ impl Index {
 
     /// Clears the damage marks of blocks that the applied `records` have overwritten or removed. Returns the number of
     /// marks cleared.
-    pub(crate) fn note_mended(&mut self, records: &[Record]) -> u64 {
+    pub(crate) fn note_repaired(&mut self, records: &[Record]) -> u64 {
         let before = self.damage.blocks.len();
         if before == 0 {
             return 0;

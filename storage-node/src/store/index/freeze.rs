@@ -15,14 +15,14 @@ use crate::store::format::page::{PACKED_CAPACITY, PageBlock};
 use crate::store::format::record::{Extent, take_first};
 use crate::store::index::Index;
 use crate::store::index::change::Cache;
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, PageKey};
-use crate::store::index::leaf::{Leaf, LeafSize, LeafState, Skeleton};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, PagePointer};
+use crate::store::index::leaf::{Leaf, LeafImage, LeafSize, LeafState};
 use crate::store::index::page_table::ones;
-use crate::store::index::resident::Resident;
+use crate::store::index::resident::ResidentPage;
 
 /// The index pages and leaves of the checkpoint in progress, both pending and already encoded.
 #[derive(Debug, Default)]
-pub(crate) struct Frozen {
+pub(crate) struct FrozenIndex {
     /// Index pages yet to be encoded, grouped by the device block that they will share.
     pub(super) blocks: PageBlocks,
     /// Memory used by the dirty pages and leaves when the checkpoint started, in bytes.
@@ -32,11 +32,11 @@ pub(crate) struct Frozen {
     /// Device blocks allocated for the index pages yet to be encoded.
     places: VecDeque<Extent>,
     /// On-disk locations of the index pages encoded so far.
-    homes: BTreeMap<PageKey, Home>,
+    pointers: BTreeMap<PageKey, PagePointer>,
     /// Leaves yet to be encoded that are unchanged since the checkpoint started.
     pub(crate) leaves: BTreeSet<ChunkKey>,
     /// Saved content of the leaves yet to be encoded that have changed since the checkpoint started.
-    skeletons: BTreeMap<ChunkKey, Skeleton>,
+    leaf_images: BTreeMap<ChunkKey, LeafImage>,
     /// Saved root entries of the leaves that have changed since the checkpoint started.
     listed: BTreeMap<ChunkKey, (LeafRef, LeafSize)>,
     /// Encoded page blocks with their device locations, waiting to be written.
@@ -52,16 +52,16 @@ pub(crate) type PageBlocks = BTreeMap<PageKey, u64>;
 pub(crate) enum LeafRef {
     /// The leaf's key range contains no chunks.
     Empty,
-    Stored(Home),
-    Broken,
+    Stored(PagePointer),
+    Lost,
     /// The leaf is written by the checkpoint in progress, and its location must be looked up there.
     Frozen,
 }
 
 impl LeafRef {
     pub(crate) fn of(leaf: &Leaf) -> LeafRef {
-        match (leaf.state, leaf.home) {
-            (LeafState::Broken, _) => LeafRef::Broken,
+        match (leaf.state, leaf.pointer) {
+            (LeafState::Lost, _) => LeafRef::Lost,
             (LeafState::OnDisk(home), _) | (LeafState::Loaded, Some(home)) => LeafRef::Stored(home),
             (LeafState::Loaded, None) if leaf.size.chunks == 0 => LeafRef::Empty,
             (LeafState::Loaded, None) => LeafRef::Frozen,
@@ -69,7 +69,7 @@ impl LeafRef {
     }
 }
 
-impl Frozen {
+impl FrozenIndex {
     /// Returns the key in `blocks` of the device block that will hold page `key`, if that block is yet to be encoded.
     pub(super) fn block_of(&self, key: PageKey) -> Option<PageKey> {
         let (last, pages) = self.blocks.range(key..).next()?;
@@ -82,8 +82,8 @@ impl Frozen {
         let Some(mask) = self.block_of(key).and_then(|last| self.blocks.remove(&last)) else {
             return;
         };
-        ones(mask).for_each(|page| cache.reform(chunk.resident_mut(page), epoch, Resident::pack));
-        let mut block = BlockBuf::to_be_filled(1);
+        ones(mask).for_each(|page| cache.convert(chunk.resident_mut(page), epoch, ResidentPage::pack));
+        let mut block = BlockBuf::for_overwrite(1);
         if chunk.resident_mut(key.page).packed().is_some() {
             let pages = ones(mask).map(|page| match chunk.pages.get(&page) {
                 Some(Page::Resident(page)) => page.packed().expect("only packed pages share a block"),
@@ -94,28 +94,28 @@ impl Frozen {
             assert_eq!(mask, 1 << key.page, "a plain page has a block of its own");
             PageBlock::encode_plain(&mut block, &chunk.resident_mut(key.page).entries());
         }
-        let home = Home {
+        let home = PagePointer {
             place: take_first(&mut self.places).expect("a place for each block of frozen pages"),
             crc: crc32fast::hash(&block),
         };
         for page in ones(mask) {
-            chunk.resident_mut(page).home = Some(home);
-            self.homes.insert(key.chunk.page(page), home);
+            chunk.resident_mut(page).pointer = Some(home);
+            self.pointers.insert(key.chunk.page(page), home);
         }
         self.encoded.push_back((home.place, block.freeze()));
     }
 
     /// Returns the memory used for the checkpoint in bytes, excluding the pages and leaves themselves.
     pub(super) fn memory(&self) -> usize {
-        let listed = (self.blocks.len() + self.homes.len()) * 2 * size_of::<(PageKey, Home)>();
+        let listed = (self.blocks.len() + self.pointers.len()) * 2 * size_of::<(PageKey, PagePointer)>();
         listed
             + self.listed.len() * 2 * size_of::<(ChunkKey, LeafRef, LeafSize)>()
-            + (self.skeletons.len() + self.encoded.len()) * BLOCK_BYTES
+            + (self.leaf_images.len() + self.encoded.len()) * BLOCK_BYTES
     }
 
     /// Returns the number of leaves that the checkpoint has yet to encode.
     pub(crate) fn leaves_left(&self) -> usize {
-        self.leaves.len() + self.skeletons.len()
+        self.leaves.len() + self.leaf_images.len()
     }
 }
 
@@ -153,13 +153,13 @@ impl Index {
         let frozen = &self.frozen;
         assert!(frozen.blocks.is_empty() && frozen.leaves_left() == 0 && frozen.encoded.is_empty());
         self.drop_empty_leaves();
-        self.frozen = Frozen {
+        self.frozen = FrozenIndex {
             blocks,
             held_memory: self.dirty_memory(),
             changed: self.cache.dirty_blocks + self.dirty_leaves.len(),
             places: places.into(),
             leaves: std::mem::take(&mut self.dirty_leaves),
-            ..Frozen::default()
+            ..FrozenIndex::default()
         };
         self.cache.dirty.clear();
         (
@@ -201,7 +201,7 @@ impl Index {
         for from in empty {
             self.dirty_leaves.remove(&from);
             let before = self.leaves.range(..from).next_back();
-            if before.is_some_and(|(_, leaf)| leaf.state != LeafState::Broken) {
+            if before.is_some_and(|(_, leaf)| leaf.state != LeafState::Lost) {
                 self.leaves.remove(&from);
                 self.loaded.remove(&from);
             }
@@ -217,8 +217,8 @@ impl Index {
         }
 
         if self.frozen.leaves.remove(&from) {
-            let skeleton = Skeleton::new(self.chunks_in(from));
-            self.frozen.skeletons.insert(from, skeleton);
+            let skeleton = LeafImage::new(self.chunks_in(from));
+            self.frozen.leaf_images.insert(from, skeleton);
         }
     }
 
@@ -240,24 +240,24 @@ impl Index {
     /// Encodes the checkpoint's next leaf, and returns its key, block and CRC. All pages must have been encoded first.
     pub(crate) fn encode_next_leaf(&mut self) -> Option<(ChunkKey, BlockBuf, u32)> {
         assert!(self.frozen.blocks.is_empty(), "pages are encoded before leaves");
-        let (from, skeleton) = match self.frozen.skeletons.pop_first() {
+        let (from, skeleton) = match self.frozen.leaf_images.pop_first() {
             Some(found) => found,
             None => {
                 let from = self.frozen.leaves.pop_first()?;
-                (from, Skeleton::new(self.chunks_in(from)))
+                (from, LeafImage::new(self.chunks_in(from)))
             }
         };
-        let (block, crc) = skeleton.finish(|page| self.frozen.homes[page]);
+        let (block, crc) = skeleton.finish(|page| self.frozen.pointers[page]);
         Some((from, block, crc))
     }
 
-    /// Records that the checkpoint writes the leaf at `from` to `home`. Returns `false` if the leaf has changed since
+    /// Records that the checkpoint writes the leaf at `from` to `pointer`. Returns `false` if the leaf has changed since
     /// it was frozen, in which case the next checkpoint will not use that block.
-    pub(crate) fn leaf_encoded(&mut self, from: ChunkKey, home: Home) -> bool {
+    pub(crate) fn leaf_encoded(&mut self, from: ChunkKey, home: PagePointer) -> bool {
         let frozen_in = self.epoch - 1;
         match self.leaves.get_mut(&from) {
-            Some(leaf) if leaf.epoch == frozen_in && leaf.home.is_none() => {
-                leaf.home = Some(home);
+            Some(leaf) if leaf.epoch == frozen_in && leaf.pointer.is_none() => {
+                leaf.pointer = Some(home);
                 true
             }
             _ => false,
@@ -267,6 +267,6 @@ impl Index {
     /// Marks the frozen pages and leaves as stored. Called once the checkpoint is durable.
     pub(crate) fn checkpoint_stored(&mut self) {
         self.stored = self.epoch - 1;
-        self.frozen = Frozen::default();
+        self.frozen = FrozenIndex::default();
     }
 }

@@ -8,7 +8,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::format::place::{PLACE_BYTES, place_bytes};
-use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Home, Page, PageKey};
+use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Page, PageKey, PagePointer};
 
 const MAGIC: [u8; 8] = *b"CAIRNLEF";
 const FORMAT: u16 = 1;
@@ -28,9 +28,9 @@ pub(crate) enum LeafState {
     /// The leaf's chunks are in memory.
     Loaded,
     /// The leaf exists only on the device, at this location.
-    OnDisk(Home),
+    OnDisk(PagePointer),
     /// The leaf could not be read back, so its chunks are unknown.
-    Broken,
+    Lost,
 }
 
 /// An index leaf, which lists the chunks from its own key in `Index::leaves` up to the next leaf's key.
@@ -38,7 +38,7 @@ pub(crate) enum LeafState {
 pub(crate) struct Leaf {
     pub(crate) state: LeafState,
     /// On-disk location of the leaf's current content, or `None` if the leaf is dirty or empty.
-    pub(crate) home: Option<Home>,
+    pub(crate) pointer: Option<PagePointer>,
     /// Value of `Index::epoch` at the leaf's last change, or zero if it is unchanged since it was read.
     pub(crate) epoch: u64,
     /// Recently-used bit for eviction. Accesses to the leaf's pages do not set it, because a leaf with a resident page
@@ -67,7 +67,7 @@ impl Leaf {
     pub(crate) fn empty() -> Leaf {
         Leaf {
             state: LeafState::Loaded,
-            home: None,
+            pointer: None,
             epoch: 0,
             used: Cell::new(true),
             size: LeafSize::default(),
@@ -80,7 +80,7 @@ impl Leaf {
         leaf.used.set(false);
         leaf.state = state.unwrap_or(LeafState::Loaded);
         if let LeafState::OnDisk(home) = leaf.state {
-            leaf.home = Some(home);
+            leaf.pointer = Some(home);
         }
         leaf
     }
@@ -89,7 +89,7 @@ impl Leaf {
 impl LeafSize {
     /// Returns the contribution of `chunk` to its leaf's size. Zero for a never-written chunk, which is not listed.
     pub(crate) fn of(chunk: &Chunk) -> LeafSize {
-        if chunk.is_never() {
+        if chunk.is_unwritten() {
             return LeafSize::default();
         }
         LeafSize {
@@ -130,13 +130,13 @@ impl LeafSize {
 
 /// Encoded snapshot of a leaf. The locations of pages that have not been encoded yet are filled in later.
 #[derive(Debug)]
-pub(crate) struct Skeleton {
+pub(crate) struct LeafImage {
     content: Vec<u8>,
     missing: Vec<(PageKey, usize)>,
 }
 
-impl Skeleton {
-    pub(crate) fn new<'a>(chunks: impl Iterator<Item = (&'a ChunkKey, &'a Chunk)>) -> Skeleton {
+impl LeafImage {
+    pub(crate) fn new<'a>(chunks: impl Iterator<Item = (&'a ChunkKey, &'a Chunk)>) -> LeafImage {
         let mut content = Vec::with_capacity(BLOCK_BYTES);
         let mut missing = Vec::new();
         content.put_bytes(&MAGIC);
@@ -151,11 +151,11 @@ impl Skeleton {
         let bytes = (content.len() - HEADER_BYTES) as u16;
         content[10..12].copy_from_slice(&count.to_le_bytes());
         content[12..14].copy_from_slice(&bytes.to_le_bytes());
-        Skeleton { content, missing }
+        LeafImage { content, missing }
     }
 
-    /// Fills in the missing page locations by calling `home`, and returns the leaf's block and its CRC.
-    pub(crate) fn finish(mut self, home: impl Fn(&PageKey) -> Home) -> (BlockBuf, u32) {
+    /// Fills in the missing page locations by calling `pointer`, and returns the leaf's block and its CRC.
+    pub(crate) fn finish(mut self, home: impl Fn(&PageKey) -> PagePointer) -> (BlockBuf, u32) {
         for (page, at) in self.missing {
             let home = home(&page);
             self.content[at..][..PLACE_BYTES].copy_from_slice(&place_bytes(home.place));
@@ -167,11 +167,11 @@ impl Skeleton {
     }
 }
 
-/// Decodes the leaf read from `home`. Returns `None` if it is corrupt, or if its keys are not ascending within
+/// Decodes the leaf read from `pointer`. Returns `None` if it is corrupt, or if its keys are not ascending within
 /// `from..to`. `end` is the exclusive upper bound for valid device block numbers.
 pub(crate) fn decode_leaf(
     block: &[u8],
-    home: Home,
+    home: PagePointer,
     (from, to): (ChunkKey, Option<ChunkKey>),
     end: u64,
 ) -> Option<Vec<(ChunkKey, Chunk)>> {
@@ -210,8 +210,8 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::format::entry::{Hole, Uniform};
-    use crate::store::index::resident::Resident;
+    use crate::store::format::entry::{Hole, UniformHole};
+    use crate::store::index::resident::ResidentPage;
     use crate::store::limits::PAGES_PER_CHUNK;
     use crate::testing::Prng;
 
@@ -239,12 +239,12 @@ pub(crate) mod tests {
             chunk.floor.version = Version::from_bits(prng.next_u64() >> 4 | 1);
             for page in 0..PAGES_PER_CHUNK as u8 {
                 let state = match prng.below(3 + sparse) {
-                    0 => Page::Broken,
-                    1 => Page::Uniform(Uniform {
+                    0 => Page::Lost,
+                    1 => Page::Uniform(UniformHole {
                         hole: Hole::Zero,
                         version: Version::from_bits(prng.next_u64() >> 4),
                     }),
-                    2 => Page::OnDisk(Home {
+                    2 => Page::OnDisk(PagePointer {
                         place: prng.between(4, END - 1),
                         crc: prng.next_u64() as u32,
                     }),
@@ -260,10 +260,10 @@ pub(crate) mod tests {
         }
     }
 
-    fn block(chunks: &[(ChunkKey, Chunk)]) -> (BlockBuf, Home) {
-        let skeleton = Skeleton::new(chunks.iter().map(|(key, chunk)| (key, chunk)));
+    fn block(chunks: &[(ChunkKey, Chunk)]) -> (BlockBuf, PagePointer) {
+        let skeleton = LeafImage::new(chunks.iter().map(|(key, chunk)| (key, chunk)));
         let (block, crc) = skeleton.finish(|page| panic!("{page:?} is missing"));
-        (block, Home { place: 7, crc })
+        (block, PagePointer { place: 7, crc })
     }
 
     proptest! {
@@ -293,7 +293,7 @@ pub(crate) mod tests {
             let (block, home) = block(&chunks(seed));
             let mut block = block.to_vec();
             block[at..at + 4].copy_from_slice(&value.to_le_bytes());
-            let home = Home { crc: crc32fast::hash(&block), ..home };
+            let home = PagePointer { crc: crc32fast::hash(&block), ..home };
             if let Some(read) = decode_leaf(&block, home, (ChunkKey::MIN, None), END) {
                 prop_assert!(read.len() <= LEAF_CAPACITY / 40);
             }
@@ -305,14 +305,14 @@ pub(crate) mod tests {
         let mut chunk = Chunk::NEVER;
         chunk
             .pages
-            .get_or_insert(5, Page::Resident(Box::new(Resident::new(Uniform::NEVER))));
-        let skeleton = Skeleton::new([(&key(1), &chunk)].into_iter());
-        let later = Home { place: 77, crc: 88 };
+            .get_or_insert(5, Page::Resident(Box::new(ResidentPage::new(UniformHole::NEVER))));
+        let skeleton = LeafImage::new([(&key(1), &chunk)].into_iter());
+        let later = PagePointer { place: 77, crc: 88 };
         let (block, crc) = skeleton.finish(|page| {
             assert_eq!((page.chunk, page.page), (key(1), 5));
             later
         });
-        let read = decode_leaf(&block, Home { place: 7, crc }, (ChunkKey::MIN, None), END).unwrap();
+        let read = decode_leaf(&block, PagePointer { place: 7, crc }, (ChunkKey::MIN, None), END).unwrap();
         assert!(matches!(read[0].1.pages.get(&5), Some(Page::OnDisk(home)) if *home == later));
     }
 }

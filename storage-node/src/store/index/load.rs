@@ -12,11 +12,11 @@ use slab::Slab;
 use crate::store::format::entry::Entry;
 use crate::store::format::page::PageBlock;
 use crate::store::format::record::Record;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey};
+use crate::store::index::chunk::{ChunkKey, Page, PageKey, PagePointer};
 use crate::store::index::leaf::{LeafSize, LeafState, decode_leaf};
 use crate::store::index::page_table::ones;
-use crate::store::index::resident::Resident;
-use crate::store::index::{Effects, Index, Unknown, pages_between};
+use crate::store::index::resident::ResidentPage;
+use crate::store::index::{Effects, Index, MissingPart, pages_between};
 use crate::store::io::{Io, Purpose};
 use crate::store::limits::COLLECT_PASSED_MAX;
 use crate::store::space::{ReadNumber, SpaceMap};
@@ -24,19 +24,19 @@ use crate::store::status::Counters;
 
 /// A part of the index that is loaded with one block read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Part {
+enum IndexPart {
     Leaf(ChunkKey),
     /// The index pages of a chunk that are stored in the given device block.
     Pages(ChunkKey, u64),
 }
 
-impl Part {
+impl IndexPart {
     /// Returns the part to load for `unknown` and its on-disk location, or `None` if it is lost.
-    fn of(unknown: Unknown) -> Option<(Part, Home)> {
+    fn of(unknown: MissingPart) -> Option<(IndexPart, PagePointer)> {
         match unknown {
-            Unknown::Leaf(key, home) => Some((Part::Leaf(key), home)),
-            Unknown::OnDisk(key, home) => Some((Part::Pages(key.chunk, home.place), home)),
-            Unknown::Broken => None,
+            MissingPart::Leaf(key, home) => Some((IndexPart::Leaf(key), home)),
+            MissingPart::OnDisk(key, home) => Some((IndexPart::Pages(key.chunk, home.place), home)),
+            MissingPart::Lost => None,
         }
     }
 }
@@ -48,40 +48,40 @@ pub(crate) struct LoadKey(usize);
 /// State of the index cache: loads in flight, pinned pages, and the position of eviction.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
-    in_flight: Slab<(Part, Home, ReadNumber)>,
-    parts: BTreeSet<Part>,
-    reads: Waiting,
-    writes: Waiting,
+    in_flight: Slab<(IndexPart, PagePointer, ReadNumber)>,
+    parts: BTreeSet<IndexPart>,
+    reads: Waiters,
+    writes: Waiters,
     /// Clock hand for pages: the last page that eviction examined.
     hand: Option<PageKey>,
     /// Clock hand for leaves: the last leaf that eviction examined.
     leaf_hand: Option<ChunkKey>,
     /// Pages that `Collect` requests have loaded and finished with, oldest first. They are evicted first.
-    passed: VecDeque<PageKey>,
+    scanned: VecDeque<PageKey>,
 }
 
 /// Kind of request on whose behalf a part of the index is loaded or pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum For {
+pub(crate) enum RequestKind {
     Read,
     Write,
 }
 
 /// Load errors and pinned pages for one kind of waiting request (reads or writes).
 #[derive(Debug, Default)]
-struct Waiting {
+struct Waiters {
     /// Failed loads, kept until all waiting requests have seen the error.
-    failed: BTreeMap<Part, DiskError>,
+    failed: BTreeMap<IndexPart, DiskError>,
     /// Pages that waiting requests need, including those already loaded. They and their leaves are not evicted until
     /// the requests have been retried.
     pinned: BTreeSet<PageKey>,
 }
 
 impl Loads {
-    fn waiting(&mut self, purpose: For) -> &mut Waiting {
+    fn waiting(&mut self, purpose: RequestKind) -> &mut Waiters {
         match purpose {
-            For::Read => &mut self.reads,
-            For::Write => &mut self.writes,
+            RequestKind::Read => &mut self.reads,
+            RequestKind::Write => &mut self.writes,
         }
     }
 }
@@ -118,14 +118,14 @@ impl Index {
     /// See [`Context::load`](crate::store::context::Context::load).
     pub(crate) fn load(
         &mut self,
-        unknown: impl IntoIterator<Item = Unknown>,
-        purpose: For,
+        unknown: impl IntoIterator<Item = MissingPart>,
+        purpose: RequestKind,
         space: &mut SpaceMap,
         io: &mut Io,
     ) -> Result<bool, DiskError> {
         let mut is_all_there = true;
         for unknown in unknown {
-            let Some((part, home)) = Part::of(unknown) else {
+            let Some((part, home)) = IndexPart::of(unknown) else {
                 continue;
             };
             if let Some(error) = self.loads.waiting(purpose).failed.get(&part) {
@@ -138,8 +138,8 @@ impl Index {
             let key = self.loads.in_flight.insert((part, home, space.begin_read()));
             io.begin_read(Purpose::Load(LoadKey(key)), home.place, 1);
             match part {
-                Part::Leaf(_) => io.counters.leaf_loads += 1,
-                Part::Pages(..) => io.counters.index_loads += 1,
+                IndexPart::Leaf(_) => io.counters.leaf_loads += 1,
+                IndexPart::Pages(..) => io.counters.index_loads += 1,
             }
         }
         Ok(is_all_there)
@@ -159,13 +159,13 @@ impl Index {
         let end = space.end();
         let mut effects = Effects::default();
         match (result, part) {
-            (Ok(block), Part::Pages(key, _)) => {
+            (Ok(block), IndexPart::Pages(key, _)) => {
                 let map = space.marked();
                 self.loaded_pages((key, home), &block, end, |place| map.get(place), &mut effects);
                 // Release a lost page's block only if the free-space map has it marked as used.
                 effects.stale.retain(|place| map.get(*place));
             }
-            (Ok(block), Part::Leaf(key)) => self.loaded_leaf(key, home, &block, end, &mut effects),
+            (Ok(block), IndexPart::Leaf(key)) => self.loaded_leaf(key, home, &block, end, &mut effects),
             (Err(error), part) => {
                 self.loads.reads.failed.insert(part, error);
                 self.loads.writes.failed.insert(part, error);
@@ -180,7 +180,7 @@ impl Index {
     /// free-space map.
     pub(crate) fn loaded_pages(
         &mut self,
-        (key, home): (ChunkKey, Home),
+        (key, home): (ChunkKey, PagePointer),
         block: &[u8],
         end: u64,
         is_marked: impl Fn(u64) -> bool,
@@ -196,12 +196,12 @@ impl Index {
             let Some(page @ Page::OnDisk(_)) = chunk.pages.get_mut(&number) else {
                 continue;
             };
-            if page.home() != Some(home) {
+            if page.pointer() != Some(home) {
                 continue;
             }
             let found = block
                 .as_ref()
-                .and_then(|block| Resident::in_block(block, home, number, end));
+                .and_then(|block| ResidentPage::in_block(block, home, number, end));
             let found = found.map(|found| (chunk.buffer.merged(number, &found), found));
             let Some((merged, resident)) = found.filter(|(merged, _)| merged.places().all(&is_marked)) else {
                 lost |= 1 << number;
@@ -220,8 +220,8 @@ impl Index {
             // Dirty the leaf, so that the loss is persisted. Keep the buffered changes: replay may be able to read the
             // page, and must not find more changes than the buffer can hold.
             self.change(key, effects, |chunk, pages| {
-                ones(lost).for_each(|page| *chunk.pages.get_or_insert(page, Page::Broken) = Page::Broken);
-                pages.leave(chunk, home);
+                ones(lost).for_each(|page| *chunk.pages.get_or_insert(page, Page::Lost) = Page::Lost);
+                pages.release_block(chunk, home);
                 0
             });
         }
@@ -229,7 +229,14 @@ impl Index {
     }
 
     /// Caches the leaf at key `from` from the loaded `block`, or marks it as lost if the block is corrupt.
-    pub(crate) fn loaded_leaf(&mut self, from: ChunkKey, home: Home, block: &[u8], end: u64, effects: &mut Effects) {
+    pub(crate) fn loaded_leaf(
+        &mut self,
+        from: ChunkKey,
+        home: PagePointer,
+        block: &[u8],
+        end: u64,
+        effects: &mut Effects,
+    ) {
         let range = (from, self.leaf_end(from));
         let Some(leaf) = self.leaves.get_mut(&from) else { return };
         if leaf.state != LeafState::OnDisk(home) {
@@ -237,8 +244,8 @@ impl Index {
         }
         self.totals.replace(std::mem::take(&mut leaf.size), LeafSize::default());
         let Some(chunks) = decode_leaf(block, home, range, end) else {
-            leaf.state = LeafState::Broken;
-            leaf.home = None;
+            leaf.state = LeafState::Lost;
+            leaf.pointer = None;
             effects.stale_leaves.push(home.place);
             return;
         };
@@ -257,7 +264,7 @@ impl Index {
         let Page::Resident(resident) = page else {
             panic!("{key:?} is listed as resident")
         };
-        let (Some(home), true) = (resident.home, resident.epoch <= self.stored) else {
+        let (Some(home), true) = (resident.pointer, resident.epoch <= self.stored) else {
             return false;
         };
         if resident.used.take() {
@@ -275,7 +282,7 @@ impl Index {
     pub(crate) fn evict_leaf(&mut self, from: ChunkKey) -> bool {
         let end = self.leaf_end(from);
         let leaf = self.leaves.get_mut(&from).expect("a loaded leaf is listed");
-        let (Some(home), true) = (leaf.home, leaf.epoch <= self.stored) else {
+        let (Some(home), true) = (leaf.pointer, leaf.epoch <= self.stored) else {
             return false;
         };
         if leaf.used.take() || self.cache.resident.range(pages_between(from, end)).next().is_some() {
@@ -296,8 +303,8 @@ impl Index {
     }
 
     /// Whether a load of `part` is in flight. If so, pins it until the waiting read has been retried.
-    pub(crate) fn is_on_its_way(&mut self, part: Unknown) -> bool {
-        let is_on_its_way = Part::of(part).is_some_and(|(part, _)| self.loads.parts.contains(&part));
+    pub(crate) fn pin_if_loading(&mut self, part: MissingPart) -> bool {
+        let is_on_its_way = IndexPart::of(part).is_some_and(|(part, _)| self.loads.parts.contains(&part));
         if is_on_its_way {
             self.pin_part(part);
         }
@@ -305,27 +312,27 @@ impl Index {
     }
 
     /// Pins `pages` and their leaves in memory for waiting requests.
-    pub(crate) fn pin(&mut self, purpose: For, pages: impl IntoIterator<Item = PageKey>) {
+    pub(crate) fn pin(&mut self, purpose: RequestKind, pages: impl IntoIterator<Item = PageKey>) {
         self.loads.waiting(purpose).pinned.extend(pages);
     }
 
     /// Pins `part`, and the leaf that contains it, in memory for a waiting read.
-    pub(crate) fn pin_part(&mut self, part: Unknown) {
+    pub(crate) fn pin_part(&mut self, part: MissingPart) {
         match part {
-            Unknown::OnDisk(key, _) => self.pin(For::Read, [key]),
-            Unknown::Leaf(chunk, _) => self.pin(For::Read, [chunk.page(0)]),
-            Unknown::Broken => {}
+            MissingPart::OnDisk(key, _) => self.pin(RequestKind::Read, [key]),
+            MissingPart::Leaf(chunk, _) => self.pin(RequestKind::Read, [chunk.page(0)]),
+            MissingPart::Lost => {}
         }
     }
 
     /// Releases the pins of waiting requests before they are retried. Each then pins again what it still needs.
-    pub(crate) fn unpin(&mut self, purpose: For) {
+    pub(crate) fn unpin(&mut self, purpose: RequestKind) {
         self.loads.waiting(purpose).pinned.clear();
     }
 
     /// Clears the recorded load errors once all waiting requests have seen them, so that later loads are attempted
     /// again.
-    pub(crate) fn forget_failed(&mut self, purpose: For) {
+    pub(crate) fn clear_load_errors(&mut self, purpose: RequestKind) {
         self.loads.waiting(purpose).failed.clear();
     }
 
@@ -334,7 +341,7 @@ impl Index {
     ///
     /// Leaves are kept while clean pages take more memory than they do, because a read that misses its leaf costs three
     /// device accesses.
-    pub(crate) fn make_room(
+    pub(crate) fn evict_to_limit(
         &mut self,
         looks_max: usize,
         memory_max: usize,
@@ -342,9 +349,9 @@ impl Index {
         counters: &mut Counters,
     ) {
         while self.excess_memory(memory_max) > 0
-            && let Some(key) = self.loads.passed.pop_front()
+            && let Some(key) = self.loads.scanned.pop_front()
         {
-            self.evict_passed(key, pending, counters);
+            self.evict_scanned(key, pending, counters);
         }
         let parts = self.cache.resident.len() + self.loaded.len();
         let mut looks = 2 * parts.min(looks_max);
@@ -360,20 +367,20 @@ impl Index {
 
     /// Marks page `key`, which a `Collect` request has loaded and finished with, to be evicted first unless it is used
     /// again. This keeps an index scan from displacing the pages of guests.
-    pub(crate) fn note_passed(&mut self, key: PageKey) {
+    pub(crate) fn note_scanned(&mut self, key: PageKey) {
         let Some(Page::Resident(page)) = self.chunks.get(&key.chunk).and_then(|chunk| chunk.pages.get(&key.page))
         else {
             return;
         };
         page.used.set(false);
-        if self.loads.passed.len() == COLLECT_PASSED_MAX {
-            self.loads.passed.pop_front();
+        if self.loads.scanned.len() == COLLECT_PASSED_MAX {
+            self.loads.scanned.pop_front();
         }
-        self.loads.passed.push_back(key);
+        self.loads.scanned.push_back(key);
     }
 
     /// Evicts page `key`, which a listing has finished with, and the leaf before its own, which the listing has left.
-    fn evict_passed(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
+    fn evict_scanned(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
         if self.cache.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
             counters.index_evictions += u64::from(self.evict(key));
         }

@@ -12,9 +12,9 @@ mod pages;
 mod put;
 mod remove;
 pub(crate) mod resident;
-pub(crate) mod shown;
 pub(crate) mod stack;
 pub(crate) mod tables;
+pub(crate) mod visible;
 
 pub(crate) mod freeze;
 pub(crate) mod leaf;
@@ -27,7 +27,7 @@ pub(crate) mod recent;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
-use cairn_proto::block::Apply;
+use cairn_proto::block::ApplyMode;
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
@@ -37,17 +37,17 @@ use crate::store::format::entry::Entry;
 use crate::store::format::record::{Record, Target};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::change::Cache;
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, PageKey, page_of, slot_of};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, PagePointer, page_of, slot_of};
 use crate::store::index::counts::Counts;
 use crate::store::index::damage::Damage;
-use crate::store::index::freeze::Frozen;
+use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafSize, LeafState};
 use crate::store::index::load::Loads;
 use crate::store::index::put::Put;
-use crate::store::index::recent::Recent;
-use crate::store::index::resident::Resident;
-use crate::store::index::shown::Entries;
-use crate::store::index::stack::Needs;
+use crate::store::index::recent::RecentChanges;
+use crate::store::index::resident::ResidentPage;
+use crate::store::index::stack::RequiredParts;
+use crate::store::index::visible::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, StoreLimits};
 
 /// Metadata of this device's replica of one group.
@@ -68,7 +68,7 @@ pub(crate) struct Replica {
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// Device blocks that now hold data.
-    pub(crate) used: super::Few<u64>,
+    pub(crate) used: super::InlineVec<u64>,
     /// Device blocks whose data is no longer referenced.
     pub(crate) freed: Vec<u64>,
     /// Device blocks of index pages that the next checkpoint will no longer use.
@@ -83,7 +83,7 @@ impl Effects {
     /// Creates empty effects with capacity for overwriting `blocks` blocks.
     pub(crate) fn with_capacity(blocks: usize) -> Effects {
         Effects {
-            used: super::Few::with_capacity(blocks),
+            used: super::InlineVec::with_capacity(blocks),
             freed: Vec::with_capacity(blocks),
             ..Effects::default()
         }
@@ -118,15 +118,15 @@ pub(crate) struct Index {
     /// Chunks of all index leaves that are in memory.
     chunks: BTreeMap<ChunkKey, Chunk>,
     /// List of recently changed block ranges.
-    recent: Recent,
+    recent: RecentChanges,
     /// Keys of the index leaves that are in memory.
     loaded: BTreeSet<ChunkKey>,
     /// Accounting of the index pages that are in memory.
     cache: Cache,
     /// Chunks whose change buffers are nearly full and should be merged.
-    crowded: BTreeSet<ChunkKey>,
-    /// Number of buffered changes at which a chunk is added to `crowded`.
-    crowded_from: usize,
+    nearly_full: BTreeSet<ChunkKey>,
+    /// Number of buffered changes at which a chunk is added to `nearly_full`.
+    nearly_full_threshold: usize,
     /// Index leaves that have changed, or contain a page that has changed, since the last checkpoint started.
     dirty_leaves: BTreeSet<ChunkKey>,
     /// Counter incremented whenever a checkpoint starts. Changed pages and leaves are stamped with it. Unrelated to a
@@ -135,7 +135,7 @@ pub(crate) struct Index {
     /// Latest value of `epoch` whose changes are all in a durable checkpoint.
     stored: u64,
     /// Pages and leaves that the checkpoint in progress has yet to encode.
-    frozen: Frozen,
+    frozen: FrozenIndex,
     /// Sum of the sizes of all index leaves.
     totals: LeafSize,
     /// Memory used by the chunks of dirty leaves, in bytes.
@@ -168,7 +168,7 @@ pub(crate) struct IndexParts {
 
 /// Effect on space of writing a hole (zeroes or a discard) over a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct GivesWay {
+pub(crate) struct HoleEffect {
     /// Number of data blocks that the hole frees.
     pub(crate) data: u32,
     /// Number of index pages that the hole changes and that still need per-block entries afterwards.
@@ -179,13 +179,13 @@ pub(crate) struct GivesWay {
 
 /// Reason why a block's index entry is not available in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Unknown {
+pub(crate) enum MissingPart {
     /// The index leaf that starts at this key must be loaded from the given location.
-    Leaf(ChunkKey, Home),
+    Leaf(ChunkKey, PagePointer),
     /// The block's index page must be loaded from the given location.
-    OnDisk(PageKey, Home),
+    OnDisk(PageKey, PagePointer),
     /// The block's index page or leaf is lost.
-    Broken,
+    Lost,
 }
 
 impl Target {
@@ -260,17 +260,17 @@ impl Index {
             scrub: None,
             leaves: BTreeMap::from([(ChunkKey::MIN, Leaf::empty())]),
             chunks: BTreeMap::new(),
-            recent: Recent::new(limits),
+            recent: RecentChanges::new(limits),
             drops: 0,
             loaded: BTreeSet::from([ChunkKey::MIN]),
             cache: Cache::default(),
-            crowded: BTreeSet::new(),
+            nearly_full: BTreeSet::new(),
             // Leave spare capacity for the writes that arrive while the pages to merge are being loaded.
-            crowded_from: (limits.chunk_changes_max() * 31 / 32).max(1),
+            nearly_full_threshold: (limits.chunk_changes_max() * 31 / 32).max(1),
             dirty_leaves: BTreeSet::new(),
             epoch: 1,
             stored: 0,
-            frozen: Frozen::default(),
+            frozen: FrozenIndex::default(),
             totals: LeafSize::default(),
             dirty_chunk_memory: 0,
             block_pages_max: limits.block_pages_max,
@@ -287,7 +287,7 @@ impl Index {
         match entry {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
             DirectoryEntry::Replica(group, replica) => self.replicas.insert(group, replica).is_none(),
-            DirectoryEntry::Note(subject, note) => self.keep_note(subject, &note),
+            DirectoryEntry::Note(subject, note) => self.put_note(subject, &note),
             DirectoryEntry::Leaf(key, state, size) => {
                 self.list_leaf(key, Leaf::listed(state, size));
                 true
@@ -366,11 +366,11 @@ impl Index {
     }
 
     /// Returns the list of recently changed block ranges.
-    pub(crate) fn recent(&self) -> &Recent {
+    pub(crate) fn recent(&self) -> &RecentChanges {
         &self.recent
     }
 
-    pub(crate) fn recent_mut(&mut self) -> &mut Recent {
+    pub(crate) fn recent_mut(&mut self) -> &mut RecentChanges {
         &mut self.recent
     }
 
@@ -389,7 +389,7 @@ impl Index {
 
     /// Whether the in-memory `page` is unchanged since the last durable checkpoint, so that its on-disk copy is
     /// current.
-    pub(crate) fn is_stored(&self, page: &Resident) -> bool {
+    pub(crate) fn is_stored(&self, page: &ResidentPage) -> bool {
         page.epoch <= self.stored
     }
 
@@ -477,31 +477,31 @@ impl Index {
         };
         let (from, _) = self.leaf_of(first);
         let mut leaves = self.leaves.range(from..=last);
-        let is_broken = |page: &Page| matches!(page, Page::Broken);
-        self.tables.is_astray(group)
-            || leaves.any(|(_, leaf)| leaf.state == LeafState::Broken)
+        let is_broken = |page: &Page| matches!(page, Page::Lost);
+        self.tables.is_inconsistent(group)
+            || leaves.any(|(_, leaf)| leaf.state == LeafState::Lost)
             || self
                 .chunks_of(group)
                 .any(|(_, chunk)| chunk.pages.values().any(is_broken))
     }
 
-    pub(crate) fn unknown_leaf(&self, from: ChunkKey, leaf: &Leaf) -> Option<Unknown> {
+    pub(crate) fn missing_leaf(&self, from: ChunkKey, leaf: &Leaf) -> Option<MissingPart> {
         match leaf.state {
             LeafState::Loaded => None,
-            LeafState::OnDisk(home) => Some(Unknown::Leaf(from, home)),
-            LeafState::Broken => Some(Unknown::Broken),
+            LeafState::OnDisk(home) => Some(MissingPart::Leaf(from, home)),
+            LeafState::Lost => Some(MissingPart::Lost),
         }
     }
 
     /// Returns the reason why the leaf of chunk `key` is unavailable, or `None` if it is in memory.
-    pub(crate) fn unknown_chunk(&self, key: ChunkKey) -> Option<Unknown> {
+    pub(crate) fn missing_chunk(&self, key: ChunkKey) -> Option<MissingPart> {
         let (from, leaf) = self.leaf_of(key);
-        self.unknown_leaf(from, leaf)
+        self.missing_leaf(from, leaf)
     }
 
     /// Returns chunk `key` if its pages for `range` are in memory, and marks them as recently used. `Ok(None)` means
     /// that the chunk was never written. The error lists the parts that must be loaded or are lost.
-    pub(crate) fn at_hand(&self, key: ChunkKey, range: BlockRange) -> Result<Option<&Chunk>, Vec<Unknown>> {
+    pub(crate) fn resident_chunk(&self, key: ChunkKey, range: BlockRange) -> Result<Option<&Chunk>, Vec<MissingPart>> {
         let chunk = self.chunks.get(&key);
         let mut unknown = Vec::new();
         let mut holds_leaf = false;
@@ -512,7 +512,7 @@ impl Index {
                         resident.used.set(true);
                         holds_leaf = true;
                     }
-                    Some(state) => unknown.extend(unknown_page(key.page(page), state)),
+                    Some(state) => unknown.extend(missing_page(key.page(page), state)),
                     None => {}
                 }
             }
@@ -520,24 +520,24 @@ impl Index {
         if !holds_leaf {
             let (from, leaf) = self.leaf_of(key);
             leaf.used.set(true);
-            unknown.extend(self.unknown_leaf(from, leaf));
+            unknown.extend(self.missing_leaf(from, leaf));
         }
         if unknown.is_empty() { Ok(chunk) } else { Err(unknown) }
     }
 
-    fn unknown_pages(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = Unknown> {
-        let leaf = self.unknown_chunk(key);
+    fn missing_pages(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = MissingPart> {
+        let leaf = self.missing_chunk(key);
         let chunk = self.chunks.get(&key).filter(|_| leaf.is_none());
         let pages = chunk
             .into_iter()
             .flat_map(move |chunk| chunk.pages.range(pages.clone()));
-        let pages = pages.filter_map(move |(page, state)| unknown_page(PageKey { chunk: key, page }, state));
+        let pages = pages.filter_map(move |(page, state)| missing_page(PageKey { chunk: key, page }, state));
         leaf.into_iter().chain(pages)
     }
 
     /// Returns the pages and leaves needed to apply `record`, or `None` if it needs only the pages of its own block
     /// range.
-    fn needs_of(&self, record: &Record) -> Option<Needs> {
+    fn needs_of(&self, record: &Record) -> Option<RequiredParts> {
         let (at, takes_back) = match record {
             Record::Reclaim { key, pages } => return Some(self.needs_to_reclaim(*key, pages.clone())),
             Record::Remove { key, pages } => return Some(self.needs_to_remove(*key, pages.clone())),
@@ -547,9 +547,9 @@ impl Index {
             } => return Some(self.needs_to_merge(at.key(), 0)),
             Record::Reclaimed { group } => {
                 let leaves = self.leaves_of(*group).map(|(from, _)| *from).collect();
-                return Some(Needs {
+                return Some(RequiredParts {
                     leaves,
-                    ..Needs::default()
+                    ..RequiredParts::default()
                 });
             }
             Record::Data { at, .. }
@@ -557,20 +557,20 @@ impl Index {
             | Record::Discard { at, .. }
             | Record::Move { at, .. } => (at, false),
             Record::ResyncHole { at, hole, .. } => (at, hole.version == Version::ZERO),
-            Record::Copy { at, entries } => (at, Put::Entries(entries).takes_back()),
+            Record::Copy { at, entries } => (at, Put::Entries(entries).reverts()),
             _ => return None,
         };
         self.has_table(at.group).then(|| self.needs_to_change(at, takes_back))
     }
 
     /// Returns the pages and leaves that must be loaded before `record` can be applied. Loading them may reveal more.
-    pub(crate) fn unknown_of(&self, record: &Record) -> Vec<Unknown> {
-        let mut unknown: Vec<Unknown> = match (self.needs_of(record), record.pages()) {
-            (Some(needs), _) => self.unknown_in(&needs),
-            (None, Some((key, pages))) => self.unknown_pages(key, pages).collect(),
+    pub(crate) fn missing_for(&self, record: &Record) -> Vec<MissingPart> {
+        let mut unknown: Vec<MissingPart> = match (self.needs_of(record), record.pages()) {
+            (Some(needs), _) => self.missing_in(&needs),
+            (None, Some((key, pages))) => self.missing_pages(key, pages).collect(),
             (None, None) => Vec::new(),
         };
-        unknown.retain(|unknown| *unknown != Unknown::Broken);
+        unknown.retain(|unknown| *unknown != MissingPart::Lost);
         unknown
     }
 
@@ -600,17 +600,17 @@ impl Index {
 
     /// Computes what a hole with `version` would replace in `range` under the rule `apply`. Returns `None` if it
     /// replaces nothing. All index pages of the range must be in memory.
-    pub(crate) fn gives_way(
+    pub(crate) fn hole_effect(
         &self,
         key: ChunkKey,
         range: BlockRange,
         version: Version,
-        apply: Apply,
-    ) -> Option<GivesWay> {
+        apply: ApplyMode,
+    ) -> Option<HoleEffect> {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
         let gives = |entry: &Entry| apply.applies(entry.version(), version);
-        let mut way = GivesWay::default();
+        let mut way = HoleEffect::default();
         let mut any = false;
         for (page, blocks) in pages_of(range) {
             let part = blocks.len() < PAGE_ENTRIES as usize;
@@ -636,7 +636,7 @@ impl Index {
     }
 
     /// Whether chunk `key` has absent blocks with a version below `version`. All its index pages must be in memory.
-    pub(crate) fn has_lower(&self, key: ChunkKey, version: Version) -> bool {
+    pub(crate) fn has_absent_below(&self, key: ChunkKey, version: Version) -> bool {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
         let lower = |entry: &Entry| entry.is_absent() && entry.version() < version;
@@ -649,7 +649,7 @@ impl Index {
     }
 
     /// Whether each replica's block count equals the sum over its views, and no view counts exist without a replica.
-    pub(crate) fn layers_are_counted(&self) -> bool {
+    pub(crate) fn counts_are_consistent(&self) -> bool {
         let mut left: BTreeMap<GroupId, u64> = BTreeMap::new();
         left.extend(self.replicas.iter().map(|(group, replica)| (*group, replica.blocks)));
         let counted = self.layers.iter().all(|((group, _), counts)| {
@@ -669,10 +669,10 @@ pub(crate) fn pages_between(from: ChunkKey, end: Option<ChunkKey>) -> (Bound<Pag
     (Bound::Included(first(from)), end)
 }
 
-pub(crate) fn unknown_page(key: PageKey, page: &Page) -> Option<Unknown> {
+pub(crate) fn missing_page(key: PageKey, page: &Page) -> Option<MissingPart> {
     match page {
-        Page::OnDisk(home) => Some(Unknown::OnDisk(key, *home)),
-        Page::Broken => Some(Unknown::Broken),
+        Page::OnDisk(home) => Some(MissingPart::OnDisk(key, *home)),
+        Page::Lost => Some(MissingPart::Lost),
         Page::Uniform(_) | Page::Resident(_) => None,
     }
 }

@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use crate::store::format::directory::note_bytes_max;
-use crate::store::format::note::{Note, Subject};
+use crate::store::format::note::{Note, NoteSubject};
 use crate::store::index::Index;
 
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    by_subject: BTreeMap<Subject, Note>,
+    by_subject: BTreeMap<NoteSubject, Note>,
     /// Maximum number of bytes that the notes take in a checkpoint's root. Cached because every write needs it.
     root_bytes: usize,
 }
 
 impl Notes {
-    pub(crate) fn get(&self, subject: Subject) -> Option<&Note> {
+    pub(crate) fn get(&self, subject: NoteSubject) -> Option<&Note> {
         self.by_subject.get(&subject)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Subject, &Note)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&NoteSubject, &Note)> {
         self.by_subject.iter()
     }
 
@@ -26,7 +26,7 @@ impl Notes {
         self.root_bytes
     }
 
-    pub(super) fn put(&mut self, subject: Subject, note: Note) {
+    pub(super) fn put(&mut self, subject: NoteSubject, note: Note) {
         self.remove(subject);
         if !note.bytes.is_empty() {
             self.root_bytes += note_bytes_max(&note);
@@ -34,7 +34,7 @@ impl Notes {
         }
     }
 
-    pub(super) fn remove(&mut self, subject: Subject) {
+    pub(super) fn remove(&mut self, subject: NoteSubject) {
         self.root_bytes -= self.by_subject.remove(&subject).as_ref().map_or(0, note_bytes_max);
     }
 }
@@ -45,11 +45,11 @@ impl Index {
     }
 
     /// Whether `note` would be stored: `subject` exists on this device, and has neither an identical nor a newer note.
-    pub(crate) fn takes_note(&self, subject: Subject, note: &Note) -> bool {
+    pub(crate) fn accepts_note(&self, subject: NoteSubject, note: &Note) -> bool {
         let is_here = match subject {
-            Subject::Cluster | Subject::Revoked(_) | Subject::Server => true,
-            Subject::Volume(volume) => self.seals.contains_key(&volume),
-            Subject::Group(group) => self.has_replica(group),
+            NoteSubject::Cluster | NoteSubject::Revoked(_) | NoteSubject::Server => true,
+            NoteSubject::Volume(volume) => self.seals.contains_key(&volume),
+            NoteSubject::Group(group) => self.has_replica(group),
         };
         is_here
             && self
@@ -58,9 +58,9 @@ impl Index {
                 .is_none_or(|held| note != held && !note.is_older_than(held))
     }
 
-    /// Stores `note` for `subject` if `takes_note` allows it. Returns whether it was stored.
-    pub(super) fn keep_note(&mut self, subject: Subject, note: &Note) -> bool {
-        let is_taken = self.takes_note(subject, note);
+    /// Stores `note` for `subject` if `accepts_note` allows it. Returns whether it was stored.
+    pub(super) fn put_note(&mut self, subject: NoteSubject, note: &Note) -> bool {
+        let is_taken = self.accepts_note(subject, note);
         if is_taken {
             self.notes.put(subject, note.clone());
         }

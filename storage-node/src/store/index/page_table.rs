@@ -125,7 +125,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::index::chunk::Home;
+    use crate::store::index::chunk::PagePointer;
 
     fn place(page: &Page) -> u64 {
         match page {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn page(place: u64) -> Page {
-        Page::OnDisk(Home { place, crc: 0 })
+        Page::OnDisk(PagePointer { place, crc: 0 })
     }
 
     proptest! {

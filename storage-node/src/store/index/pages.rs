@@ -5,10 +5,10 @@ use std::ops::Range;
 
 use cairn_proto::ids::Version;
 
-use crate::store::format::entry::{Entry, Uniform};
+use crate::store::format::entry::{Entry, UniformHole};
 use crate::store::index::chunk::{Page, PageKey};
 use crate::store::index::resident::uniform;
-use crate::store::index::shown::Entries;
+use crate::store::index::visible::Entries;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::PAGE_ENTRIES;
 
@@ -24,7 +24,7 @@ impl Index {
             listed => listed.plain(),
         };
         self.change(to.chunk, effects, |chunk, pages| {
-            pages.take_out(chunk, to.page);
+            pages.detach(chunk, to.page);
             *pages.materialise(chunk, to.page).expect("the page is new") = entries;
             chunk.newest = entries
                 .iter()
@@ -42,14 +42,14 @@ impl Index {
             chunk.newest = edits
                 .iter()
                 .fold(chunk.newest, |newest, (_, entry)| newest.max(entry.version()));
-            let mut hole = Uniform::of(first);
+            let mut hole = UniformHole::of(first);
             if first_slots.len() < PAGE_ENTRIES as usize {
                 let page = pages.materialise(chunk, key.page).expect("the page is not lost");
                 edits.iter().for_each(|(slots, entry)| page[slots.clone()].fill(*entry));
                 hole = hole.and_then(|_| uniform(page));
             }
             if let Some(hole) = hole {
-                pages.take_out(chunk, key.page);
+                pages.detach(chunk, key.page);
                 chunk.add_hole(key.page, hole);
             }
             0
@@ -60,17 +60,17 @@ impl Index {
     pub(super) fn drop_page(&mut self, key: PageKey, effects: &mut Effects) {
         self.has_orphans |= self.entries_of(Some(key)).is_none();
         self.change(key.chunk, effects, |chunk, pages| {
-            pages.take_out(chunk, key.page);
+            pages.detach(chunk, key.page);
             0
         });
     }
 
     /// Marks the pages `keys` as lost: they stay in their layers, but the state of their blocks is unknown.
-    pub(super) fn lose_pages(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
+    pub(super) fn mark_pages_lost(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
         for key in keys {
             self.change(key.chunk, effects, |chunk, pages| {
-                pages.take_out(chunk, key.page);
-                chunk.pages.get_or_insert(key.page, Page::Broken);
+                pages.detach(chunk, key.page);
+                chunk.pages.get_or_insert(key.page, Page::Lost);
                 // Ensures that no listing of changed blocks skips this chunk.
                 chunk.newest = Version::MAX;
                 0

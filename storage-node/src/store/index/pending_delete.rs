@@ -4,10 +4,10 @@ use std::ops::{Bound, RangeInclusive};
 
 use cairn_proto::ids::{GroupId, GroupIndex, Layer, VolumeId};
 
-use crate::store::format::note::Subject;
+use crate::store::format::note::NoteSubject;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::leaf::{Leaf, LeafState};
-use crate::store::index::stack::Needs;
+use crate::store::index::stack::RequiredParts;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::PAGES_PER_CHUNK;
 
@@ -39,16 +39,16 @@ impl Index {
     /// Drops the replica of `group`. It becomes invisible immediately, and its space is reclaimed later.
     pub(crate) fn drop_replica(&mut self, group: GroupId) {
         if self.replicas.remove(&group).is_some() {
-            self.notes.remove(Subject::Group(group));
-            self.tables.forget_replica(group);
+            self.notes.remove(NoteSubject::Group(group));
+            self.tables.remove_replica(group);
             self.take_counts(group);
             self.pending_deletes.insert(group);
         }
     }
 
     /// Returns the pages and leaves needed to apply a reclaim record for `pages` of chunk `key`.
-    pub(crate) fn needs_to_reclaim(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> Needs {
-        let mut needs = Needs::default();
+    pub(crate) fn needs_to_reclaim(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> RequiredParts {
+        let mut needs = RequiredParts::default();
         needs.add_leaves(self, key.all_layers());
         for (key, chunk) in self.layers_of(key) {
             needs
@@ -82,7 +82,7 @@ impl Index {
     }
 
     /// Whether any live or dropped replica may have chunks in the key range `from..end`.
-    fn is_anybody_in(&self, from: ChunkKey, end: Option<ChunkKey>) -> bool {
+    fn has_replica_in(&self, from: ChunkKey, end: Option<ChunkKey>) -> bool {
         let mut groups = self.replicas.keys().chain(&self.pending_deletes);
         groups.any(|group| {
             group_end(*group).is_none_or(|after| after > from) && end.is_none_or(|end| group_start(*group) < end)
@@ -91,38 +91,38 @@ impl Index {
 
     /// Finishes reclaiming the dropped replica of `group`. Any remains are in lost leaves, or in a leaf that was
     /// unreadable during the scan. They are removed so that they cannot reappear in the group's next replica.
-    pub(crate) fn reclaimed(&mut self, group: GroupId, effects: &mut Effects) {
+    pub(crate) fn finish_reclaim(&mut self, group: GroupId, effects: &mut Effects) {
         self.pending_deletes.remove(&group);
         let keys: Vec<ChunkKey> = self.chunks_of(group).map(|(key, _)| key.in_layer(Layer(0))).collect();
         for key in keys {
             self.reclaim(key, 0..=PAGES_PER_CHUNK as u8 - 1, effects);
         }
-        self.carve(group);
+        self.reset_lost_leaves(group);
     }
 
     /// Replaces the parts of lost leaves that overlap `group` with empty leaves, so that its key range can be written
     /// again. The rest of such a leaf is included if no other replica has keys there.
-    fn carve(&mut self, group: GroupId) {
+    fn reset_lost_leaves(&mut self, group: GroupId) {
         let start = group_start(group);
         let end = group_end(group);
         let (from, _) = self.leaf_of(start);
         let last = end.map_or(Bound::Unbounded, Bound::Excluded);
         let leaves = self.leaves.range((Bound::Included(from), last));
-        let lost = leaves.filter(|(_, leaf)| leaf.state == LeafState::Broken);
+        let lost = leaves.filter(|(_, leaf)| leaf.state == LeafState::Lost);
         let lost: Vec<ChunkKey> = lost.map(|(key, _)| *key).collect();
         self.has_orphans |= !lost.is_empty();
         for from in lost {
             let lost = self.leaves[&from].clone();
             let leaf_end = self.leaf_end(from);
             let beyond = end.filter(|end| leaf_end.is_none_or(|after| after > *end));
-            if let Some(end) = beyond.filter(|end| self.is_anybody_in(*end, leaf_end)) {
+            if let Some(end) = beyond.filter(|end| self.has_replica_in(*end, leaf_end)) {
                 self.leaves.insert(end, lost);
             }
             let empty = Leaf {
                 epoch: self.epoch,
                 ..Leaf::empty()
             };
-            let from = match from < start && self.is_anybody_in(from, Some(start)) {
+            let from = match from < start && self.has_replica_in(from, Some(start)) {
                 true => start,
                 false => from,
             };

@@ -11,19 +11,19 @@
 
 use std::ops::Range;
 
-use cairn_proto::block::Apply;
+use cairn_proto::block::ApplyMode;
 use cairn_proto::ids::{Layer, Version};
 use cairn_proto::planted::Planted;
 use cairn_proto::views::ViewTable;
 
-use crate::store::Few;
-use crate::store::format::entry::{Entry, Uniform};
-use crate::store::format::record::{Moved, Target};
+use crate::store::InlineVec;
+use crate::store::format::entry::{Entry, UniformHole};
+use crate::store::format::record::{BlockMove, Target};
 use crate::store::index::chunk::{PageKey, slot_of};
 use crate::store::index::pages::Edit;
-use crate::store::index::shown::Entries;
 use crate::store::index::stack::Stack;
-use crate::store::index::{Effects, GivesWay, Index, pages_of};
+use crate::store::index::visible::Entries;
+use crate::store::index::{Effects, HoleEffect, Index, pages_of};
 use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
 
 /// New content for a range of blocks in a view. Version zero reverts a block, so that the view inherits it from its
@@ -32,13 +32,13 @@ use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
 pub(crate) enum Put<'a> {
     /// One index entry per block, applied unconditionally.
     Entries(&'a [Entry]),
-    /// A hole, applied to each block whose version in this view the `Apply` rule allows it to replace.
-    Hole(Uniform, Apply),
+    /// A hole, applied to each block whose version in this view the `ApplyMode` rule allows it to replace.
+    Hole(UniformHole, ApplyMode),
 }
 
 /// A range of slots in an index page that all change from `old` to `new`. Always a single slot if data is involved.
 #[derive(Clone, Debug)]
-struct Replaced {
+struct Replacement {
     slots: Range<usize>,
     old: Entry,
     new: Entry,
@@ -54,7 +54,7 @@ struct PagePut<'a> {
 }
 
 impl Put<'_> {
-    pub(crate) fn takes_back(self) -> bool {
+    pub(crate) fn reverts(self) -> bool {
         match self {
             Put::Entries(entries) => entries.iter().any(|entry| entry.version() == Version::ZERO),
             Put::Hole(hole, _) => hole.version == Version::ZERO,
@@ -81,11 +81,11 @@ impl<'a> PagePut<'a> {
 
     /// Computes which entries this put changes in the view's page. Returns `None` if a page needed to decide that is
     /// lost.
-    fn replaced(&self, index: &Index, stack: &Stack) -> Option<Few<Replaced>> {
+    fn replaced(&self, index: &Index, stack: &Stack) -> Option<InlineVec<Replacement>> {
         let table = self.table;
         let view = self.view();
         let held = index.entries_of(stack.read_by(table, view))?;
-        let parent = table.parent(view).filter(|_| self.put.takes_back());
+        let parent = table.parent(view).filter(|_| self.put.reverts());
         let inherited = index.entries_of(parent.and_then(|parent| stack.read_by(table, parent)))?;
         let born_above = table.born_above(view);
         let is_uniform = held.is_uniform() && inherited.is_uniform() && matches!(self.put, Put::Hole(..));
@@ -103,7 +103,7 @@ impl<'a> PagePut<'a> {
             } else {
                 new
             };
-            (new != old).then_some(Replaced { slots, old, new })
+            (new != old).then_some(Replacement { slots, old, new })
         });
         Some(replaced.collect())
     }
@@ -117,15 +117,15 @@ impl Index {
             if self.put_in_place(&put, effects) {
                 continue;
             }
-            let Some(stack) = self.prepare(&table, put.at, put.put.takes_back(), effects) else {
+            let Some(stack) = self.prepare(&table, put.at, put.put.reverts(), effects) else {
                 continue;
             };
             match put.replaced(self, &stack) {
                 Some(replaced) if replaced.is_empty() => {}
                 Some(replaced) => self.replace(&put, &stack, &replaced, effects),
                 None => {
-                    let above = stack.above(&table, at.layer).map(|(_, page)| page);
-                    self.lose_pages(above.chain([stack.own(at.layer).unwrap_or(put.at)]), effects);
+                    let above = stack.descendants(&table, at.layer).map(|(_, page)| page);
+                    self.mark_pages_lost(above.chain([stack.own(at.layer).unwrap_or(put.at)]), effects);
                 }
             }
         }
@@ -135,7 +135,7 @@ impl Index {
     /// anything, for any other put.
     fn put_in_place(&mut self, put: &PagePut<'_>, effects: &mut Effects) -> bool {
         let Put::Entries(entries) = put.put else { return false };
-        let is_data = !put.put.takes_back() && entries.iter().all(|entry| entry.data_place().is_some());
+        let is_data = !put.put.reverts() && entries.iter().all(|entry| entry.data_place().is_some());
         if !is_data || !self.is_plain_head(put.table, put.at) {
             return false;
         }
@@ -145,12 +145,12 @@ impl Index {
         let Some(page) = chunk.changed_page(put.at.page, self.epoch) else {
             return false;
         };
-        let exchanged = put.slots.clone().zip(entries).map(|(slot, &new)| Replaced {
+        let exchanged = put.slots.clone().zip(entries).map(|(slot, &new)| Replacement {
             slots: slot..slot + 1,
             old: std::mem::replace(&mut page[slot], new),
             new,
         });
-        let replaced: Few<Replaced> = exchanged.filter(|one| one.old != one.new).collect();
+        let replaced: InlineVec<Replacement> = exchanged.filter(|one| one.old != one.new).collect();
         chunk.newest = entries
             .iter()
             .fold(chunk.newest, |newest, entry| newest.max(entry.version()));
@@ -165,7 +165,7 @@ impl Index {
         (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
     }
 
-    fn replace(&mut self, put: &PagePut<'_>, stack: &Stack, replaced: &[Replaced], effects: &mut Effects) {
+    fn replace(&mut self, put: &PagePut<'_>, stack: &Stack, replaced: &[Replacement], effects: &mut Effects) {
         let table = put.table;
         let view = put.view();
         let source = stack.read_by(table, view);
@@ -175,19 +175,19 @@ impl Index {
                 self.drop_page(own, effects);
             }
         }
-        let edits: Few<Edit> = replaced.iter().map(|one| (one.slots.clone(), one.new)).collect();
+        let edits: InlineVec<Edit> = replaced.iter().map(|one| (one.slots.clone(), one.new)).collect();
         self.edit_page(put.at, &edits, effects);
         self.account(put, replaced, effects);
         if !self.planted.is(Planted::RepairSkipsDescendants) {
-            for (descendant, page) in stack.above(table, view) {
-                self.hand_down(put, (descendant, page), replaced, effects);
+            for (descendant, page) in stack.descendants(table, view) {
+                self.propagate(put, (descendant, page), replaced, effects);
             }
         }
     }
 
     /// Updates space and block counts for the `replaced` entries. Only blocks written in this view are freed (rule V2);
     /// replaced blocks of the parent count as hidden.
-    fn account(&mut self, put: &PagePut<'_>, replaced: &[Replaced], effects: &mut Effects) {
+    fn account(&mut self, put: &PagePut<'_>, replaced: &[Replacement], effects: &mut Effects) {
         let born_above = put.table.born_above(put.view());
         let own = |entry: Entry| entry.if_above(born_above).data_place();
         let of_parent = |entry: Entry| {
@@ -196,7 +196,7 @@ impl Index {
         };
         let mut blocks = 0;
         let mut hidden = 0;
-        for &Replaced { old, new, .. } in replaced {
+        for &Replacement { old, new, .. } in replaced {
             effects.freed.extend(if self.planted.is(Planted::SharedBlockFreed) {
                 old.data_place()
             } else {
@@ -220,15 +220,15 @@ impl Index {
     }
 
     /// Propagates the `replaced` entries to the page of a descendant view, where it has inherited them (rule V1).
-    fn hand_down(
+    fn propagate(
         &mut self,
         put: &PagePut<'_>,
         (descendant, page): (Layer, PageKey),
-        replaced: &[Replaced],
+        replaced: &[Replacement],
         effects: &mut Effects,
     ) {
         let Some(held) = self.merged_entries(page, effects) else {
-            return self.lose_pages([page], effects);
+            return self.mark_pages_lost([page], effects);
         };
         let born_above = put.table.born_above(put.view());
         let hidden = replaced.iter().filter(|one| held.get(one.slots.start) != one.old);
@@ -244,7 +244,7 @@ impl Index {
 
     /// Applies a move record in a volume with views: updates the locations of the moved blocks in every page that
     /// shares them (rule V7).
-    pub(super) fn move_shared(&mut self, at: &Target, moves: &[Moved], effects: &mut Effects) {
+    pub(super) fn move_shared(&mut self, at: &Target, moves: &[BlockMove], effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for (page, blocks) in pages_of(at.range) {
             let Some(stack) = self.prepare(&table, at.key().page(page), false, effects) else {
@@ -253,12 +253,12 @@ impl Index {
             let moves = &moves[(blocks.start - at.range.start()) as usize..][..blocks.len()];
             let mut is_found = vec![false; moves.len()];
             for page in stack
-                .above(&table, at.layer)
+                .descendants(&table, at.layer)
                 .map(|(_, page)| page)
                 .chain(stack.own(at.layer))
             {
                 let Some(held) = self.merged_entries(page, effects) else {
-                    self.lose_pages([page], effects);
+                    self.mark_pages_lost([page], effects);
                     continue;
                 };
                 let mut edits = Vec::new();
@@ -283,19 +283,19 @@ impl Index {
         let table = self.views(at.chunk.group.volume);
         1 + self
             .stack_to_change(table, at, false)
-            .above(table, at.chunk.layer)
+            .descendants(table, at.chunk.layer)
             .count()
     }
 
     /// Computes the effect on space of writing `hole` to `at` in a volume with views. Returns `None` if it replaces
     /// nothing. All required pages must be in memory.
-    pub(crate) fn cost_of_hole(&self, at: &Target, hole: Uniform, apply: Apply) -> Option<GivesWay> {
+    pub(crate) fn cost_of_hole(&self, at: &Target, hole: UniformHole, apply: ApplyMode) -> Option<HoleEffect> {
         let table = self.views(at.group.volume);
         let born_above = table.born_above(at.layer);
-        let mut cost = GivesWay::default();
+        let mut cost = HoleEffect::default();
         let mut layers = Vec::new();
         for put in PagePut::all(table, *at, Put::Hole(hole, apply)) {
-            let stack = self.stack_to_change(table, put.at, put.put.takes_back());
+            let stack = self.stack_to_change(table, put.at, put.put.reverts());
             let replaced = put
                 .replaced(self, &stack)
                 .expect("pages are loaded before they are used");
@@ -308,7 +308,7 @@ impl Index {
                 .sum::<u32>();
             let own = (at.layer, stack.read_by(table, at.layer), stack.own(at.layer).is_some());
             let above = stack
-                .above(table, at.layer)
+                .descendants(table, at.layer)
                 .map(|(view, page)| (view, Some(page), true));
             for (view, page, is_own) in above.chain([own]) {
                 let held = self.entries_of(page).expect("pages are loaded before they are used");
@@ -331,7 +331,7 @@ impl Index {
 }
 
 /// Returns the edits for a page with the entries `held`: each of the `replaced` entries that the page has inherited.
-fn inherited_edits(held: Entries<'_>, replaced: &[Replaced]) -> Vec<Edit> {
+fn inherited_edits(held: Entries<'_>, replaced: &[Replacement]) -> Vec<Edit> {
     let mut edits = Vec::new();
     for one in replaced {
         let same = runs(one.slots.clone(), held.is_uniform()).filter(|slots| held.get(slots.start) == one.old);

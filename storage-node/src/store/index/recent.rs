@@ -2,8 +2,8 @@
 //! listed without reading index pages.
 //!
 //! Invariant, for each group: every block whose version is above the group's *floor* has either an exact change with
-//! that version in the list, or a [`Kind::Look`] on its page with at least that version. An outdated exact change is
-//! overruled by a change with a higher version, or by a `Look` with at least its version. The order of changes is
+//! that version in the list, or a [`ChangeKind::Lookup`] on its page with at least that version. An outdated exact change is
+//! overruled by a change with a higher version, or by a `Lookup` with at least its version. The order of changes is
 //! therefore irrelevant, and any change may be dropped if the floor is raised to its version.
 //!
 //! The list is a queue of segments. Writes are appended to the last segment, which is sorted when it is full. When the
@@ -21,13 +21,13 @@ use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
-pub(crate) use self::change::{CHANGE_BYTES, Change, Kind, newest_of, pages_mask};
+pub(crate) use self::change::{CHANGE_BYTES, Change, ChangeKind, newest_of, pages_mask};
 use self::change::{CHANGES_PER_BLOCK, GroupNumber};
 pub(crate) use self::stored::RecentEntry;
 use crate::store::format::entry::Entry;
 use crate::store::format::record::{Record, Target};
 use crate::store::index::Index;
-use crate::store::index::chunk::{ChunkKey, Home};
+use crate::store::index::chunk::{ChunkKey, PagePointer};
 use crate::store::limits::{DAMAGED_KNOWN_MAX, RECENT_CHUNK_CHANGES_MAX, RECENT_SEGMENT_BLOCKS_MAX, StoreLimits};
 
 /// If a group has more changes than this in a sorted segment, the segment caches the group's highest version, so that
@@ -37,10 +37,10 @@ const LONG_RUN: usize = 64;
 /// Bounded list of the most recent block changes of all groups on the device. Answers "what changed above version V"
 /// without reading the index.
 #[derive(Debug)]
-pub(crate) struct Recent {
+pub(crate) struct RecentChanges {
     /// Compact id of each replica in the list. A replica without an entry has never had a block.
     numbers: BTreeMap<GroupId, GroupNumber>,
-    groups: Map<GroupNumber, Group>,
+    groups: Map<GroupNumber, GroupWatermarks>,
     next_number: u32,
     /// Full segments of the list, oldest first, each sorted by group and chunk.
     sorted: VecDeque<Segment>,
@@ -56,7 +56,7 @@ pub(crate) struct Recent {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct GroupWatermarks {
     /// The list of recent changes covers all of the group's blocks with a version above this one.
     floor: Version,
     /// Stable watermark as reported to this device: all members of the group hold every version up to this one.
@@ -69,8 +69,8 @@ struct Segment {
     /// Highest version of each group that has more than [`LONG_RUN`] changes in this segment, sorted by group.
     newest: Vec<(GroupNumber, Version)>,
     /// On-disk locations of this segment's blocks, as of the most recently started checkpoint.
-    homes: Vec<Home>,
-    /// Number of leading `changes` that are stored in `homes`.
+    pointers: Vec<PagePointer>,
+    /// Number of leading `changes` that are stored in `pointers`.
     stored: usize,
 }
 
@@ -91,9 +91,9 @@ pub(crate) struct ChangedChunk {
     pub(crate) damaged: Vec<(Layer, u64)>,
 }
 
-impl Recent {
-    pub(crate) fn new(limits: &StoreLimits) -> Recent {
-        Recent {
+impl RecentChanges {
+    pub(crate) fn new(limits: &StoreLimits) -> RecentChanges {
+        RecentChanges {
             numbers: BTreeMap::new(),
             groups: Map::default(),
             next_number: 0,
@@ -109,8 +109,8 @@ impl Recent {
 
     /// Creates a list that covers no version of `group`, so that every listing of that group scans the index.
     #[cfg(test)]
-    pub(crate) fn knowing_nothing(limits: &StoreLimits, group: GroupId) -> Recent {
-        let mut recent = Recent::new(limits);
+    pub(crate) fn without_coverage(limits: &StoreLimits, group: GroupId) -> RecentChanges {
+        let mut recent = RecentChanges::new(limits);
         recent.group_mut(group).1.floor = Version::MAX;
         recent
     }
@@ -134,7 +134,7 @@ impl Recent {
         (self.changes_max / 8).clamp(1, RECENT_SEGMENT_BLOCKS_MAX * CHANGES_PER_BLOCK)
     }
 
-    fn group_mut(&mut self, id: GroupId) -> (GroupNumber, &mut Group) {
+    fn group_mut(&mut self, id: GroupId) -> (GroupNumber, &mut GroupWatermarks) {
         let number = *self.numbers.entry(id).or_insert_with(|| {
             self.next_number = self.next_number.checked_add(1).expect("numbers of replicas are left");
             GroupNumber(self.next_number)
@@ -142,7 +142,7 @@ impl Recent {
         (number, self.groups.entry(number).or_default())
     }
 
-    fn note(&mut self, at: &Target, kind: Kind, version: Version) {
+    fn note(&mut self, at: &Target, kind: ChangeKind, version: Version) {
         let (number, group) = self.group_mut(at.group);
         if version <= group.floor {
             return;
@@ -167,7 +167,7 @@ impl Recent {
     fn make_room(&mut self) {
         while self.len() - self.open.changes.len() + self.segment_changes() > self.changes_max {
             let Some(oldest) = self.sorted.pop_front() else { return };
-            self.stale.extend(oldest.homes.iter().map(|home| home.place));
+            self.stale.extend(oldest.pointers.iter().map(|home| home.place));
             self.drop_changes(&oldest.changes);
         }
     }
@@ -216,7 +216,7 @@ impl Recent {
 
     /// Forgets the dropped replica of `group`. Its changes stay until their segments are dropped, under a `GroupNumber`
     /// that is never reused.
-    fn dropped(&mut self, group: GroupId) {
+    fn remove_group(&mut self, group: GroupId) {
         if let Some(number) = self.numbers.remove(&group) {
             self.groups.remove(&number);
             self.damaged.retain(|key, _| key.group != group);
@@ -261,7 +261,7 @@ impl Recent {
     }
 
     /// Whether the list covers all blocks of `group` with a version above `above`.
-    pub(crate) fn knows(&self, group: GroupId, above: Version) -> bool {
+    pub(crate) fn covers(&self, group: GroupId, above: Version) -> bool {
         self.floor(group) <= above && self.floor(group) != Version::MAX
     }
 
@@ -360,16 +360,16 @@ impl Index {
     /// record is applied.
     pub(super) fn note_recent(&mut self, record: &Record) {
         let (at, kind, version) = match record {
-            Record::Data { at, version, .. } => (*at, Kind::Data, *version),
-            Record::Zero { at, version } => (*at, Kind::Zero, *version),
-            Record::Discard { at, version } => (*at, Kind::Absent, *version),
-            Record::ResyncHole { at, hole, .. } => (*at, Kind::Look, hole.version),
+            Record::Data { at, version, .. } => (*at, ChangeKind::Data, *version),
+            Record::Zero { at, version } => (*at, ChangeKind::Zero, *version),
+            Record::Discard { at, version } => (*at, ChangeKind::Absent, *version),
+            Record::ResyncHole { at, hole, .. } => (*at, ChangeKind::Lookup, hole.version),
             Record::Copy { at, entries } => {
                 if entries.iter().any(Entry::is_damaged) {
                     self.recent.note_damage(at.key(), pages_mask(at.range));
                 }
                 let newest = entries.iter().map(Entry::version).max();
-                (*at, Kind::Look, newest.unwrap_or_default())
+                (*at, ChangeKind::Lookup, newest.unwrap_or_default())
             }
             Record::Floor {
                 group,
@@ -377,11 +377,11 @@ impl Index {
                 chunk,
                 version,
             } => {
-                let whole = BlockRange::whole(*chunk);
-                (Target::new(*group, *layer, whole), Kind::Look, *version)
+                let full_range = BlockRange::full_chunk(*chunk);
+                (Target::new(*group, *layer, full_range), ChangeKind::Lookup, *version)
             }
             Record::DropReplica { group } => {
-                self.recent.dropped(*group);
+                self.recent.remove_group(*group);
                 self.drops += 1;
                 return;
             }
@@ -401,8 +401,8 @@ impl Index {
         if let Some(replica) = self.replicas.get_mut(&at.group) {
             (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }
-        // A copy may replace a higher version. Its `Look` entry must overrule that change and stay in the list as long.
-        let replaced = match kind == Kind::Look && !self.planted.is(Planted::RecentTrustsReplicas) {
+        // A copy may replace a higher version. Its `Lookup` entry must overrule that change and stay in the list as long.
+        let replaced = match kind == ChangeKind::Lookup && !self.planted.is(Planted::RecentTrustsReplicas) {
             true => self.layers_of(at.key()).map(|(_, chunk)| chunk.newest).max(),
             false => None,
         };

@@ -8,7 +8,7 @@ use cairn_proto::views::ViewTable;
 
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::counts::Counts;
-use crate::store::index::stack::{Needs, Stack, StackNumber};
+use crate::store::index::stack::{RequiredParts, Stack, StackNumber};
 use crate::store::index::{Effects, Index};
 
 impl Stack {
@@ -47,8 +47,8 @@ impl Index {
     /// referenced by the page in which it was written. Only blocks written in the dead page's own view, or deleted
     /// branch of views, can become free.
     pub(super) fn remove(&mut self, table: &ViewTable, stack: &Stack, effects: &mut Effects) -> bool {
-        if !self.knows(stack.searched.clone()) {
-            self.lose_pages(
+        if !self.are_leaves_loaded(stack.searched.clone()) {
+            self.mark_pages_lost(
                 stack.live.iter().map(|(_, page)| page).chain(&stack.dead).copied(),
                 effects,
             );
@@ -96,9 +96,9 @@ impl Index {
     }
 
     /// Returns the pages and leaves needed to apply a remove record for `pages` of chunk `key`.
-    pub(crate) fn needs_to_remove(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> Needs {
+    pub(crate) fn needs_to_remove(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> RequiredParts {
         let table = self.views(key.group.volume);
-        let mut needs = Needs::default();
+        let mut needs = RequiredParts::default();
         needs.add_leaves(self, key.all_layers());
         for at in self.stacks_in(key, pages) {
             let stack = self.stack(table, at);
@@ -125,7 +125,7 @@ impl Index {
             self.remove(&table, &stack, effects);
         }
         let removal = self.tables.removals.get_mut(&key.group).expect("it was just found");
-        removal.next = StackNumber::behind(key.page(*pages.end()));
+        removal.next = StackNumber::after(key.page(*pages.end()));
         for at in self.stacks_in(key, pages) {
             let stack = self.stack(&table, at);
             for (view, pages) in self.recounted(&table, &stack) {

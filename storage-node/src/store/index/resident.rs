@@ -2,17 +2,17 @@
 
 use std::cell::Cell;
 
-use crate::store::format::entry::{Entry, Uniform};
-use crate::store::format::page::{Packed, PageBlock, Plain, decode_plain};
-use crate::store::index::chunk::{Home, PageKey};
+use crate::store::format::entry::{Entry, UniformHole};
+use crate::store::format::page::{PackedPage, PageBlock, PlainPage, decode_plain};
+use crate::store::index::chunk::{PageKey, PagePointer};
 use crate::store::limits::PAGE_ENTRIES;
 
 /// An index page in memory. It does not include the changes in its chunk's buffer.
 #[derive(Clone, Debug)]
-pub(crate) struct Resident {
-    form: Form,
+pub(crate) struct ResidentPage {
+    form: PageForm,
     /// On-disk location of the page's current content, or `None` if it is dirty.
-    pub(crate) home: Option<Home>,
+    pub(crate) pointer: Option<PagePointer>,
     /// Value of `Index::epoch` at the page's last change, or zero if it is unchanged since it was read.
     pub(crate) epoch: u64,
     /// Recently-used bit: whether the page was accessed since eviction last examined it.
@@ -20,101 +20,101 @@ pub(crate) struct Resident {
 }
 
 #[derive(Clone, Debug)]
-enum Form {
+enum PageForm {
     /// Unpacked for a recent modification, and not repacked yet.
-    Open(Box<Plain>),
+    Unpacked(Box<PlainPage>),
     /// Unpacked, because the packed form would not fit into a block.
-    Plain(Box<Plain>),
-    Packed(Packed),
+    Plain(Box<PlainPage>),
+    Packed(PackedPage),
 }
 
 /// Estimated memory overhead of a resident page in bytes, excluding its entries. The key counts twice, because B-tree
 /// nodes are half full when keys are inserted in order.
-const OWN_MEMORY: usize = allocated(size_of::<Resident>()) + 2 * size_of::<PageKey>();
+const OWN_MEMORY: usize = allocated(size_of::<ResidentPage>()) + 2 * size_of::<PageKey>();
 /// Maximum memory of one resident index page, in bytes.
-pub(crate) const PAGE_MEMORY: usize = OWN_MEMORY + size_of::<Plain>();
+pub(crate) const PAGE_MEMORY: usize = OWN_MEMORY + size_of::<PlainPage>();
 
-impl Resident {
+impl ResidentPage {
     /// Creates a page that has no on-disk copy, with all entries set to the hole `uniform`.
-    pub(crate) fn new(uniform: Uniform) -> Resident {
+    pub(crate) fn new(uniform: UniformHole) -> ResidentPage {
         let entries = Box::new([uniform.entry(); PAGE_ENTRIES as usize]);
-        Resident::of(Form::Plain(entries), None)
+        ResidentPage::of(PageForm::Plain(entries), None)
     }
 
-    fn of(form: Form, home: Option<Home>) -> Resident {
-        Resident {
+    fn of(form: PageForm, home: Option<PagePointer>) -> ResidentPage {
+        ResidentPage {
             form,
-            home,
+            pointer: home,
             epoch: 0,
             used: Cell::new(false),
         }
     }
 
-    /// Decodes page number `page` from the `block` read at `home`. Returns `None` if the block is corrupt.
-    pub(crate) fn decode(block: &[u8], home: Home, page: u8, end: u64) -> Option<Resident> {
-        Resident::in_block(&PageBlock::decode(block, home.crc)?, home, page, end)
+    /// Decodes page number `page` from the `block` read at `pointer`. Returns `None` if the block is corrupt.
+    pub(crate) fn decode(block: &[u8], home: PagePointer, page: u8, end: u64) -> Option<ResidentPage> {
+        ResidentPage::in_block(&PageBlock::decode(block, home.crc)?, home, page, end)
     }
 
     /// Extracts page number `page` from `block`. Returns `None` if the page is not in the block or is malformed.
-    pub(crate) fn in_block(block: &PageBlock<'_>, home: Home, page: u8, end: u64) -> Option<Resident> {
+    pub(crate) fn in_block(block: &PageBlock<'_>, home: PagePointer, page: u8, end: u64) -> Option<ResidentPage> {
         let form = match block {
-            PageBlock::Plain(block) => Form::Plain(decode_plain(block, end)?),
+            PageBlock::Plain(block) => PageForm::Plain(decode_plain(block, end)?),
             PageBlock::Packed(mask, _) if mask >> page & 1 == 0 => return None,
             PageBlock::Packed(mask, pages) => {
                 let before = (mask & ((1 << page) - 1)).count_ones();
-                Form::Packed(Packed::decode(pages[before as usize], end)?)
+                PageForm::Packed(PackedPage::decode(pages[before as usize], end)?)
             }
         };
-        Some(Resident::of(form, Some(home)))
+        Some(ResidentPage::of(form, Some(home)))
     }
 
     pub(crate) fn get(&self, slot: usize) -> Entry {
         match &self.form {
-            Form::Open(entries) | Form::Plain(entries) => entries[slot],
-            Form::Packed(packed) => packed.get(slot),
+            PageForm::Unpacked(entries) | PageForm::Plain(entries) => entries[slot],
+            PageForm::Packed(packed) => packed.get(slot),
         }
     }
 
-    pub(crate) fn entries(&self) -> Plain {
+    pub(crate) fn entries(&self) -> PlainPage {
         match &self.form {
-            Form::Open(entries) | Form::Plain(entries) => **entries,
-            Form::Packed(packed) => packed.unpack(),
+            PageForm::Unpacked(entries) | PageForm::Plain(entries) => **entries,
+            PageForm::Packed(packed) => packed.unpack(),
         }
     }
 
-    /// Returns the entries for modification, or `None` unless `open` has unpacked the page.
-    pub(crate) fn entries_mut(&mut self) -> Option<&mut Plain> {
+    /// Returns the entries for modification, or `None` unless `unpack` has unpacked the page.
+    pub(crate) fn entries_mut(&mut self) -> Option<&mut PlainPage> {
         match &mut self.form {
-            Form::Open(entries) => Some(entries),
-            Form::Plain(_) | Form::Packed(_) => None,
+            PageForm::Unpacked(entries) => Some(entries),
+            PageForm::Plain(_) | PageForm::Packed(_) => None,
         }
     }
 
     /// Unpacks the page so that it can be modified.
-    pub(super) fn open(&mut self) {
-        self.form = Form::Open(Box::new(self.entries()));
+    pub(super) fn unpack(&mut self) {
+        self.form = PageForm::Unpacked(Box::new(self.entries()));
     }
 
     /// Compresses an unpacked page, if the result fits into a block.
     pub(super) fn pack(&mut self) {
-        if let Form::Open(entries) = &self.form {
-            self.form = Packed::of(entries).map_or_else(|| Form::Plain(entries.clone()), Form::Packed);
+        if let PageForm::Unpacked(entries) = &self.form {
+            self.form = PackedPage::of(entries).map_or_else(|| PageForm::Plain(entries.clone()), PageForm::Packed);
         }
     }
 
-    pub(super) fn packed(&self) -> Option<&Packed> {
+    pub(super) fn packed(&self) -> Option<&PackedPage> {
         match &self.form {
-            Form::Packed(packed) => Some(packed),
-            Form::Open(_) | Form::Plain(_) => None,
+            PageForm::Packed(packed) => Some(packed),
+            PageForm::Unpacked(_) | PageForm::Plain(_) => None,
         }
     }
 
     /// Returns the page's packed size in bytes, or `None` if it cannot be packed and needs a block of its own.
     pub(super) fn packed_bytes(&self) -> Option<usize> {
         match &self.form {
-            Form::Open(entries) => Packed::bytes_of(entries),
-            Form::Plain(_) => None,
-            Form::Packed(packed) => Some(packed.bytes().len()),
+            PageForm::Unpacked(entries) => PackedPage::bytes_of(entries),
+            PageForm::Plain(_) => None,
+            PageForm::Packed(packed) => Some(packed.bytes().len()),
         }
     }
 
@@ -132,8 +132,8 @@ pub(super) const fn allocated(bytes: usize) -> usize {
 }
 
 /// Returns the hole that all of `entries` share, or `None` if they differ or are not holes.
-pub(super) fn uniform(entries: &Plain) -> Option<Uniform> {
-    Uniform::of(&entries[0]).filter(|_| entries.iter().all(|entry| *entry == entries[0]))
+pub(super) fn uniform(entries: &PlainPage) -> Option<UniformHole> {
+    UniformHole::of(&entries[0]).filter(|_| entries.iter().all(|entry| *entry == entries[0]))
 }
 
 #[cfg(test)]
@@ -146,8 +146,8 @@ mod tests {
 
     const END: u64 = 1000;
 
-    fn entries() -> Plain {
-        let mut entries = Resident::new(Uniform::NEVER).entries();
+    fn entries() -> PlainPage {
+        let mut entries = ResidentPage::new(UniformHole::NEVER).entries();
         entries[3] = Entry::data(Version::from_bits(8), Checksum(9), 77);
         entries[4] = Entry::damaged(Version::from_bits(7));
         entries
@@ -157,26 +157,27 @@ mod tests {
     fn a_page_of_either_form_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
         let mut plain = vec![0; BLOCK_BYTES];
         let mut packed = vec![0; BLOCK_BYTES];
-        let pages = [Resident::new(Uniform::NEVER).entries(), entries()].map(|page| Packed::of(&page).unwrap());
+        let pages =
+            [ResidentPage::new(UniformHole::NEVER).entries(), entries()].map(|page| PackedPage::of(&page).unwrap());
         PageBlock::encode_plain(&mut plain, &entries());
         PageBlock::encode_packed(&mut packed, 1 << 2 | 1 << 63, pages.iter());
-        let home_of = |block: &[u8]| Home {
+        let home_of = |block: &[u8]| PagePointer {
             place: 9,
             crc: crc32fast::hash(block),
         };
-        assert!(Resident::decode(&packed, home_of(&packed), 5, END).is_none());
+        assert!(ResidentPage::decode(&packed, home_of(&packed), 5, END).is_none());
         for block in [plain, packed] {
             let home = home_of(&block);
-            let read = Resident::decode(&block, home, 63, END).unwrap();
-            assert_eq!((read.entries(), read.epoch, read.home), (entries(), 0, Some(home)));
+            let read = ResidentPage::decode(&block, home, 63, END).unwrap();
+            assert_eq!((read.entries(), read.epoch, read.pointer), (entries(), 0, Some(home)));
             for byte in 0..BLOCK_BYTES {
                 let mut bad = block.clone();
                 bad[byte] ^= 1 << (byte % 8);
-                assert!(Resident::decode(&bad, home, 63, END).is_none(), "byte {byte}");
+                assert!(ResidentPage::decode(&bad, home, 63, END).is_none(), "byte {byte}");
             }
-            assert!(Resident::decode(&block[..512], home, 63, END).is_none());
+            assert!(ResidentPage::decode(&block[..512], home, 63, END).is_none());
             assert!(
-                Resident::decode(&block, home, 63, 50).is_none(),
+                ResidentPage::decode(&block, home, 63, 50).is_none(),
                 "a place after the end"
             );
         }
@@ -185,6 +186,9 @@ mod tests {
     #[test]
     fn a_page_of_one_hole_needs_no_page() {
         assert_eq!(uniform(&entries()), None);
-        assert_eq!(uniform(&Resident::new(Uniform::NEVER).entries()), Some(Uniform::NEVER));
+        assert_eq!(
+            uniform(&ResidentPage::new(UniformHole::NEVER).entries()),
+            Some(UniformHole::NEVER)
+        );
     }
 }

@@ -14,8 +14,8 @@ use smallvec::{SmallVec, smallvec};
 use crate::store::format::record::Target;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
 use crate::store::index::leaf::{Leaf, LeafState};
-use crate::store::index::shown::Entries;
-use crate::store::index::{Index, Unknown, unknown_page};
+use crate::store::index::visible::Entries;
+use crate::store::index::{Index, MissingPart, missing_page};
 use crate::store::limits::PAGES_PER_CHUNK;
 
 /// Position of a 256-block range within a replica, counted across all chunks: chunk index times pages per chunk, plus
@@ -36,7 +36,7 @@ pub(crate) struct Stack {
 
 /// The index leaves and pages that a read or a change needs in memory.
 #[derive(Debug, Default)]
-pub(crate) struct Needs {
+pub(crate) struct RequiredParts {
     pub(crate) leaves: SmallVec<[ChunkKey; 2]>,
     /// Pages without which the operation cannot proceed.
     pub(crate) pages: SmallVec<[PageKey; 2]>,
@@ -50,7 +50,7 @@ impl StackNumber {
         StackNumber(u64::from(at.chunk.chunk.0) * u64::from(PAGES_PER_CHUNK) + u64::from(at.page))
     }
 
-    pub(crate) fn behind(at: PageKey) -> StackNumber {
+    pub(crate) fn after(at: PageKey) -> StackNumber {
         StackNumber(StackNumber::of(at).0 + 1)
     }
 
@@ -79,7 +79,7 @@ impl Stack {
     }
 
     /// Returns each descendant of `view` that has its own page in this stack, with that page.
-    pub(super) fn above(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
+    pub(super) fn descendants(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
         self.live
             .iter()
             .copied()
@@ -87,7 +87,7 @@ impl Stack {
     }
 }
 
-impl Needs {
+impl RequiredParts {
     pub(crate) fn add_leaves(&mut self, index: &Index, keys: RangeInclusive<ChunkKey>) {
         self.leaves.extend(index.leaves_over(keys).map(|(from, _)| *from));
         self.leaves.sort_unstable();
@@ -110,7 +110,7 @@ impl Index {
     }
 
     /// Whether all leaves that overlap `keys` are in memory.
-    pub(super) fn knows(&self, keys: RangeInclusive<ChunkKey>) -> bool {
+    pub(super) fn are_leaves_loaded(&self, keys: RangeInclusive<ChunkKey>) -> bool {
         self.leaves_over(keys).all(|(_, leaf)| leaf.state == LeafState::Loaded)
     }
 
@@ -121,12 +121,12 @@ impl Index {
 
     /// Finds the first chunk, from that of `from` up to `last`, that exists in any layer. Also returns the leaves
     /// searched, including those that list its layers. The result is valid only if these leaves are in memory.
-    pub(crate) fn next_chunk(&self, from: ChunkKey, last: ChunkIndex) -> (Option<ChunkKey>, Needs) {
+    pub(crate) fn next_chunk(&self, from: ChunkKey, last: ChunkIndex) -> (Option<ChunkKey>, RequiredParts) {
         let first = from.in_layer(Layer(0));
         let found = self.chunks_from(first).next().map(|(key, _)| key.in_layer(Layer(0)));
         let found = found.filter(|key| key.chunk <= last);
         let end = *found.unwrap_or(ChunkKey::lowest(from.group, last)).all_layers().end();
-        let mut needs = Needs::default();
+        let mut needs = RequiredParts::default();
         for (key, leaf) in self
             .leaves
             .range(self.leaf_of(first).0..)
@@ -170,14 +170,14 @@ impl Index {
     /// leaves.
     fn head_chunk(&self, table: &ViewTable, at: PageKey) -> Option<&Chunk> {
         let chunk = self.is_plain_head(table, at).then(|| self.chunks.get(&at.chunk))??;
-        let is_own = chunk.has(at.page) && !matches!(chunk.pages.get(&at.page), Some(Page::Broken));
+        let is_own = chunk.has(at.page) && !matches!(chunk.pages.get(&at.page), Some(Page::Lost));
         debug_assert!(!is_own || self.find(table, at).0 == Some(at), "{at:?} is dead");
         is_own.then_some(chunk)
     }
 
     /// Returns the head view's own page, if it covers all of `at` and is in memory. Marks it as recently used, which
     /// also keeps its leaf.
-    pub(crate) fn head_page_at_hand(&self, table: &ViewTable, at: &Target) -> Option<Entries<'_>> {
+    pub(crate) fn resident_head_page(&self, table: &ViewTable, at: &Target) -> Option<Entries<'_>> {
         let key = at.only_page()?;
         let entries = Entries::of(self.head_chunk(table, key)?, key.page)?;
         let Entries::Listed(resident, _) = entries else {
@@ -218,17 +218,19 @@ impl Index {
         stack
     }
 
-    /// Returns the pages and leaves needed to change the blocks `at`. With `takes_back`, the change reverts blocks to
+    /// Returns the pages and leaves needed to change the blocks `at`. With `reverts`, the change reverts blocks to
     /// inherited, and also needs the parent's pages.
     ///
     /// Other changes in the same batch cannot add to these needs: they only create and move pages that are in memory.
-    pub(crate) fn needs_to_change(&self, at: &Target, takes_back: bool) -> Needs {
+    pub(crate) fn needs_to_change(&self, at: &Target, takes_back: bool) -> RequiredParts {
         let table = self.views(at.group.volume);
-        let mut needs = Needs::default();
+        let mut needs = RequiredParts::default();
         for key in at.pages() {
             let stack = self.stack_to_change(table, key, takes_back);
             needs.pages.extend(stack.read_by(table, at.layer));
-            needs.pages.extend(stack.above(table, at.layer).map(|(_, page)| page));
+            needs
+                .pages
+                .extend(stack.descendants(table, at.layer).map(|(_, page)| page));
             if takes_back {
                 needs
                     .pages
@@ -242,34 +244,34 @@ impl Index {
 
     /// Returns the parts of `needs` that must be loaded or are lost. Missing leaves are reported first, because they
     /// determine which pages are needed.
-    pub(crate) fn unknown_in(&self, needs: &Needs) -> Vec<Unknown> {
-        let mut unknown = self.unknown_leaves(needs);
-        if unknown.iter().all(|part| *part == Unknown::Broken) {
-            let for_freeing = needs.for_freeing.iter().filter_map(|key| self.use_page(*key));
-            unknown.extend(for_freeing.filter(|part| *part != Unknown::Broken));
-            unknown.extend(needs.pages.iter().filter_map(|key| self.use_page(*key)));
+    pub(crate) fn missing_in(&self, needs: &RequiredParts) -> Vec<MissingPart> {
+        let mut unknown = self.missing_leaves(needs);
+        if unknown.iter().all(|part| *part == MissingPart::Lost) {
+            let for_freeing = needs.for_freeing.iter().filter_map(|key| self.touch_page(*key));
+            unknown.extend(for_freeing.filter(|part| *part != MissingPart::Lost));
+            unknown.extend(needs.pages.iter().filter_map(|key| self.touch_page(*key)));
         } else {
             // Do not report a lost leaf yet: a leaf still to be loaded may end the search before it.
-            unknown.retain(|part| *part != Unknown::Broken);
+            unknown.retain(|part| *part != MissingPart::Lost);
         }
         unknown
     }
 
-    fn unknown_leaves(&self, needs: &Needs) -> Vec<Unknown> {
+    fn missing_leaves(&self, needs: &RequiredParts) -> Vec<MissingPart> {
         let unknown = needs.leaves.iter().filter_map(|from| {
             let leaf = &self.leaves[from];
             leaf.used.set(true);
-            self.unknown_leaf(*from, leaf)
+            self.missing_leaf(*from, leaf)
         });
         unknown.collect()
     }
 
     /// Marks page `key` as recently used. Returns the reason if the page is not in memory.
-    fn use_page(&self, key: PageKey) -> Option<Unknown> {
+    fn touch_page(&self, key: PageKey) -> Option<MissingPart> {
         let page = self.chunks.get(&key.chunk)?.pages.get(&key.page)?;
         if let Page::Resident(resident) = page {
             resident.used.set(true);
         }
-        unknown_page(key, page)
+        missing_page(key, page)
     }
 }

@@ -21,11 +21,11 @@ pub(crate) struct Tables {
     /// Fragments collected so far of the view table being restored from a checkpoint.
     pieces: Vec<u8>,
     /// Version through which each replica is synced. Replicas at version zero are omitted.
-    whole: BTreeMap<GroupId, Version>,
+    synced_through: BTreeMap<GroupId, Version>,
     pub(super) removals: BTreeMap<GroupId, Removal>,
     /// Replicas that are unusable because their index pages are inconsistent with the view table; see
-    /// [`Index::led_astray_by`].
-    astray: BTreeSet<GroupId>,
+    /// [`Index::inconsistent_with`].
+    inconsistent: BTreeSet<GroupId>,
 }
 
 /// Progress of removing the index pages of deleted views from one replica (rule V5).
@@ -34,7 +34,7 @@ pub(crate) struct Removal {
     /// Position of the removal scan. No pages of deleted views remain before it.
     pub(crate) next: StackNumber,
     /// Whether an entire branch of views was deleted, so that some pages may belong to no view.
-    pub(crate) has_dead_line: bool,
+    pub(crate) has_dead_branch: bool,
 }
 
 impl Tables {
@@ -44,21 +44,22 @@ impl Tables {
         self.by_volume.get(&volume)
     }
 
-    pub(crate) fn whole(&self, group: GroupId) -> Version {
-        self.whole.get(&group).copied().unwrap_or_default()
+    pub(crate) fn synced_through(&self, group: GroupId) -> Version {
+        self.synced_through.get(&group).copied().unwrap_or_default()
     }
 
     pub(crate) fn removals(&self) -> &BTreeMap<GroupId, Removal> {
         &self.removals
     }
 
-    pub(crate) fn is_astray(&self, group: GroupId) -> bool {
-        self.astray.contains(&group)
+    pub(crate) fn is_inconsistent(&self, group: GroupId) -> bool {
+        self.inconsistent.contains(&group)
     }
 
     /// Returns the maximum number of bytes that [`Tables::entries`] take in a checkpoint's root.
     pub(crate) fn root_bytes(&self) -> usize {
-        self.table_bytes + (self.whole.len() + self.removals.len() + self.astray.len()) * VIEWS_ENTRY_BYTES_MAX
+        self.table_bytes
+            + (self.synced_through.len() + self.removals.len() + self.inconsistent.len()) * VIEWS_ENTRY_BYTES_MAX
     }
 
     /// Returns the view-related entries to store in a checkpoint's root.
@@ -69,16 +70,16 @@ impl Tables {
             .flat_map(|(volume, table)| ViewsEntry::pieces(*volume, table));
         tables
             .chain(
-                self.whole
+                self.synced_through
                     .iter()
-                    .map(|(group, version)| ViewsEntry::Whole(*group, *version)),
+                    .map(|(group, version)| ViewsEntry::SyncedThrough(*group, *version)),
             )
             .chain(
                 self.removals
                     .iter()
                     .map(|(group, removal)| ViewsEntry::Removal(*group, *removal)),
             )
-            .chain(self.astray.iter().copied().map(ViewsEntry::Astray))
+            .chain(self.inconsistent.iter().copied().map(ViewsEntry::Inconsistent))
     }
 
     /// Restores one entry of a checkpoint's root. Returns `false` if it is malformed or a duplicate.
@@ -94,29 +95,29 @@ impl Tables {
                 StampedTable::decode(&mut reader)
                     .is_ok_and(|table| reader.remaining() == 0 && self.put(volume, table).is_none())
             }
-            ViewsEntry::Whole(group, version) => self.whole.insert(group, version).is_none(),
+            ViewsEntry::SyncedThrough(group, version) => self.synced_through.insert(group, version).is_none(),
             ViewsEntry::Removal(group, removal) => self.removals.insert(group, removal).is_none(),
-            ViewsEntry::Astray(group) => self.astray.insert(group),
+            ViewsEntry::Inconsistent(group) => self.inconsistent.insert(group),
         }
     }
 
     fn put(&mut self, volume: VolumeId, table: StampedTable) -> Option<StampedTable> {
-        let old = self.forget_volume(volume);
+        let old = self.remove_volume(volume);
         self.table_bytes += table_bytes_max(&table);
         self.by_volume.insert(volume, table);
         old
     }
 
-    pub(super) fn forget_volume(&mut self, volume: VolumeId) -> Option<StampedTable> {
+    pub(super) fn remove_volume(&mut self, volume: VolumeId) -> Option<StampedTable> {
         let old = self.by_volume.remove(&volume)?;
         self.table_bytes -= table_bytes_max(&old);
         Some(old)
     }
 
-    pub(super) fn forget_replica(&mut self, group: GroupId) {
-        self.whole.remove(&group);
+    pub(super) fn remove_replica(&mut self, group: GroupId) {
+        self.synced_through.remove(&group);
         self.removals.remove(&group);
-        self.astray.remove(&group);
+        self.inconsistent.remove(&group);
     }
 }
 
@@ -157,22 +158,22 @@ impl Index {
     }
 
     /// Applies a `Views` record: stores the new view table, if any, and the versions through which the replicas in
-    /// `whole` are synced.
+    /// `synced_through` are synced.
     pub(super) fn set_views(
         &mut self,
         volume: VolumeId,
         table: Option<&StampedTable>,
-        whole: &[(GroupIndex, Version)],
+        synced_through: &[(GroupIndex, Version)],
     ) {
         if let Some(table) = table {
             self.set_table(volume, table);
         }
-        for &(index, version) in whole {
+        for &(index, version) in synced_through {
             let group = GroupId { volume, index };
             if version != Version::ZERO && self.has_replica(group) {
-                self.tables.whole.insert(group, version);
+                self.tables.synced_through.insert(group, version);
             } else {
-                self.tables.whole.remove(&group);
+                self.tables.synced_through.remove(&group);
             }
         }
     }
@@ -185,7 +186,7 @@ impl Index {
     /// 1. It is ejected while it has pages of two branches of views.
     /// 2. One branch is deleted, and its layers are assigned to a view of the other.
     /// 3. The device receives that table. The view now reads a page that inherits from the wrong branch.
-    pub(crate) fn led_astray_by(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
+    pub(crate) fn inconsistent_with(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
         let old = self.views(volume);
         let end = |span: &Span| (span.last_layer, span.last_version);
         let first_new_cut = new
@@ -193,13 +194,13 @@ impl Index {
             .iter()
             .map(end)
             .find(|cut| old.spans().binary_search_by_key(cut, end).is_err());
-        let follows = follows(old, new);
-        let revives = revives(old, new);
+        let follows = is_valid_successor(old, new);
+        let revives = revives_dead_layer(old, new);
         let is_astray = |group: &GroupId| {
             let replica = self.replicas[group];
             let is_divided =
                 first_new_cut.is_some_and(|(layer, cut)| layer < replica.top.max(old.head()) || cut < replica.newest);
-            let has_dead_line = self.tables.removals.get(group).is_some_and(|left| left.has_dead_line);
+            let has_dead_line = self.tables.removals.get(group).is_some_and(|left| left.has_dead_branch);
             replica.newest != Version::ZERO && (!follows || is_divided || (revives && has_dead_line))
         };
         self.groups_of(volume).filter(is_astray).collect()
@@ -210,26 +211,30 @@ impl Index {
         let new = &stamped.table;
         let merged = merged_views(&old, new);
         let damage = self.take_damage(volume, new, &merged);
-        let astray = self.led_astray_by(volume, new);
+        let astray = self.inconsistent_with(volume, new);
         self.tables.put(volume, stamped.clone());
         let is_deletion = new.lacks_view_of(&old);
         let ends_line = old.views().iter().any(|view| new.view_of_layer(view.layer).is_none());
         for group in self.groups_of(volume).collect::<Vec<_>>() {
-            let had_dead_line = self.tables.removals.get(&group).is_some_and(|left| left.has_dead_line);
-            if astray.contains(&group) || self.tables.is_astray(group) {
-                self.tables.forget_replica(group);
-                self.tables.astray.insert(group);
+            let had_dead_line = self
+                .tables
+                .removals
+                .get(&group)
+                .is_some_and(|left| left.has_dead_branch);
+            if astray.contains(&group) || self.tables.is_inconsistent(group) {
+                self.tables.remove_replica(group);
+                self.tables.inconsistent.insert(group);
             } else if is_deletion {
                 let removal = Removal {
                     next: StackNumber::default(),
-                    has_dead_line: had_dead_line || ends_line,
+                    has_dead_branch: had_dead_line || ends_line,
                 };
                 self.tables.removals.insert(group, removal);
                 self.merge_counts(group, new, &merged);
                 self.recent.merge(group, |layer| new.view_of_layer(layer));
             }
         }
-        self.put_damage_back(damage);
+        self.restore_damage(damage);
     }
 }
 
@@ -241,7 +246,7 @@ pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> 
 
 /// Whether table `new` is a valid successor of `old`: no view of `old` is split, and each inherits from the same layers
 /// as before.
-fn follows(old: &ViewTable, new: &ViewTable) -> bool {
+fn is_valid_successor(old: &ViewTable, new: &ViewTable) -> bool {
     let keeps_parent = |(at, view): (usize, &View)| {
         let mut earlier = old.views()[..at].iter().map(|view| view.layer);
         new.view_of_layer(view.layer)
@@ -257,7 +262,7 @@ fn follows(old: &ViewTable, new: &ViewTable) -> bool {
 }
 
 /// Whether a layer that belongs to no view in table `old` belongs to a view in `new`.
-fn revives(old: &ViewTable, new: &ViewTable) -> bool {
+fn revives_dead_layer(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans()
         .iter()
         .any(|span| span.view.is_none() && new.view_of_layer(span.last_layer).is_some())

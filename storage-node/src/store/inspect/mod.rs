@@ -13,13 +13,13 @@ mod verify;
 mod walk;
 
 use bytes::Bytes;
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskGeometry, DiskOp};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 pub use report::{
     CheckpointContent, CheckpointSlot, CheckpointSummary, Contents, Damage, DamageKind, DamageList, DamagedBlocks,
-    Inspection, LayerSummary, LogSummary, ReplicaSummary, SuperblockCopy, Verified,
+    Inspection, LayerSummary, LogSummary, ReplicaSummary, SuperblockCopy, VerifiedCounts,
 };
 use walk::Walk;
 
@@ -90,13 +90,13 @@ pub fn inspect(
         return inspection;
     }
     progress(InspectProgress::Opening);
-    let ends = Ends::read(reader, geometry);
+    let ends = FixedBlocks::read(reader, geometry);
     inspection.probe = ends.probe.clone();
     inspection.superblocks = ends.superblocks(&mut inspection.damage);
     inspection.identity = ends.identity;
-    if let Probe::Foreign { words } = &ends.probe {
-        let words = words.clone();
-        inspection.contents = Err(OpenError::Foreign { words });
+    if let Probe::Foreign { description } = &ends.probe {
+        let description = description.clone();
+        inspection.contents = Err(OpenError::Foreign { description });
         return inspection;
     }
     let mut engine = match open(reader, geometry) {
@@ -110,11 +110,11 @@ pub fn inspect(
     inspection.checkpoints = ends.checkpoints(Some(engine.checkpoints.sequence()), &mut inspection.damage);
     let map_copies = engine.cx.io.counters.map_copies_damaged;
     if map_copies > 0 {
-        let words = format!(
+        let description = format!(
             "{map_copies} copies of pages of the free-space map are not what was written; the other ones are good, and the \
              pages are written anew when the device is used"
         );
-        inspection.damage.add_own(DamageKind::MapPage, None, words);
+        inspection.damage.add_metadata(DamageKind::MapPage, None, description);
     }
     let mut walk = Walk::new(&mut engine, reader, options, &mut inspection.damage, progress);
     let replicas = walk.replicas();
@@ -125,8 +125,8 @@ pub fn inspect(
 
 /// Runs recovery up to the point where it would first write to the device.
 fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engine>, OpenError> {
-    let mut recovery = Recovery::new(OpenExpectation::default(), geometry, StoreLimits::default()).for_a_look();
-    if let Some(error) = recovery.refused_at_once() {
+    let mut recovery = Recovery::new(OpenExpectation::default(), geometry, StoreLimits::default()).for_inspection();
+    if let Some(error) = recovery.size_error() {
         return Err(error);
     }
     loop {
@@ -143,8 +143,8 @@ fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engi
         }
         assert!(!tokens.is_empty(), "recovery ends or goes on");
         for (token, result) in tokens.into_iter().zip(reader.read(&wanted)) {
-            match recovery.handle_disk(Time::ZERO, DiskDone { token, result }) {
-                Outcome::Working => {}
+            match recovery.handle_disk(Time::ZERO, DiskCompletion { token, result }) {
+                Outcome::Pending => {}
                 Outcome::Refused(error) => return Err(error),
                 Outcome::Ready(engine, _) => return Ok(engine),
             }
@@ -152,7 +152,7 @@ fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engi
     }
 }
 
-fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Verified>) -> Contents {
+fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<VerifiedCounts>) -> Contents {
     let checkpoint_commit = engine.checkpoints.covered();
     let notes = engine.cx.index.notes().iter();
     Contents {
@@ -179,7 +179,7 @@ fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Ver
 }
 
 /// The fixed blocks at both ends of a device: superblock copies and checkpoint headers.
-struct Ends {
+struct FixedBlocks {
     probe: Probe,
     /// Location and read result of each superblock copy.
     copies: Vec<(DeviceBlock, Result<Bytes, DiskError>)>,
@@ -187,8 +187,8 @@ struct Ends {
     identity: Option<Identity>,
 }
 
-impl Ends {
-    fn read(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Ends {
+impl FixedBlocks {
+    fn read(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> FixedBlocks {
         let last = DeviceBlock(geometry.blocks.min(DEVICE_BLOCKS_MAX) - 1);
         let first = (0..u64::from(PROBE_BLOCKS)).map(DeviceBlock);
         let places: Vec<DeviceBlock> = first.chain([last]).collect();
@@ -201,7 +201,7 @@ impl Ends {
             .collect();
         let (first, end) = content.split_at(PROBE_BLOCKS as usize);
         let probe = match probe(&first.concat(), &end[0], geometry) {
-            Probe::Blank => edges(reader, geometry),
+            Probe::Blank => check_edges(reader, geometry),
             found => found,
         };
         let superblocks = [0, 1, PROBE_BLOCKS as usize];
@@ -224,7 +224,7 @@ impl Ends {
                 copies[2] = (expected, block);
             }
         }
-        Ends {
+        FixedBlocks {
             probe,
             copies,
             headers: HeaderSlot::ALL
@@ -255,9 +255,9 @@ impl Ends {
         };
         let copies: Vec<SuperblockCopy> = self.copies.iter().enumerate().map(copy).collect();
         for (number, copy) in copies.iter().enumerate() {
-            if let Err(words) = &copy.content {
-                let words = format!("superblock copy {number}: {words}");
-                damage.add_own(DamageKind::Superblock, Some(copy.place), words);
+            if let Err(description) = &copy.content {
+                let description = format!("superblock copy {number}: {description}");
+                damage.add_metadata(DamageKind::Superblock, Some(copy.place), description);
             }
         }
         copies
@@ -281,13 +281,13 @@ impl Ends {
                 },
             };
             match &content {
-                CheckpointContent::Damaged(words) => {
-                    let words = format!("checkpoint slot {}: {words}", slot.number());
-                    damage.add_own(DamageKind::Checkpoint, Some(place), words);
+                CheckpointContent::Damaged(description) => {
+                    let description = format!("checkpoint slot {}: {description}", slot.number());
+                    damage.add_metadata(DamageKind::Checkpoint, Some(place), description);
                 }
                 CheckpointContent::Valid(found) if used.is_some_and(|used| found.sequence > used) => {
-                    let words = format!("checkpoint {} can't be read, an older one was used", found.sequence);
-                    damage.add_own(DamageKind::Checkpoint, Some(place), words);
+                    let description = format!("checkpoint {} can't be read, an older one was used", found.sequence);
+                    damage.add_metadata(DamageKind::Checkpoint, Some(place), description);
                 }
                 _ => {}
             }
@@ -298,7 +298,7 @@ impl Ends {
 }
 
 /// Checks the first and last MiB of a device whose superblock locations are blank, to detect foreign data.
-fn edges(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Probe {
+fn check_edges(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Probe {
     let blocks = EDGE_BLOCKS.min(geometry.blocks);
     let ends = [0, geometry.blocks - blocks].map(|start| (DeviceBlock(start), blocks as u32));
     let mut read = reader.read(&ends).into_iter();

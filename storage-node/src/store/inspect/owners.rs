@@ -21,7 +21,7 @@ enum Owner {
 }
 
 impl Owner {
-    fn words(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Owner::Leaf => "a leaf of the directory",
             Owner::Map => "a page of the free-space map",
@@ -39,40 +39,44 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     let allocator = &engine.cx.space.allocator;
     for (owner, place) in owners(engine) {
         let wrong = if seen.set(place, true) {
-            Some((DamageKind::Double, "stands where something else does"))
-        } else if !allocator.is_taken(place) {
+            Some((DamageKind::DoubleAllocation, "stands where something else does"))
+        } else if !allocator.is_allocated(place) {
             Some((DamageKind::Unmapped, "is on a block that counts as free"))
         } else if engine.cx.space.is_marked(place) {
-            Some((DamageKind::Double, "is on a block that counts as data"))
+            Some((DamageKind::DoubleAllocation, "is on a block that counts as data"))
         } else {
             None
         };
-        if let Some((kind, words)) = wrong {
-            damage.add_own(kind, Some(DeviceBlock(place)), format!("{} {words}", owner.words()));
+        if let Some((kind, message)) = wrong {
+            damage.add_metadata(
+                kind,
+                Some(DeviceBlock(place)),
+                format!("{} {message}", owner.description()),
+            );
         }
     }
     // Blocks that the current checkpoint needs but the next will not. They may be listed more than once.
     let mut stale = Bitmap::new(allocator.space().end);
     for place in engine.cx.space.stale().iter().chain(engine.checkpoints.held()) {
         if seen.get(*place) && !stale.get(*place) {
-            let words = "metadata that waits for the next checkpoint stands where something else does".to_string();
-            damage.add_own(DamageKind::Double, Some(DeviceBlock(*place)), words);
+            let message = "metadata that waits for the next checkpoint stands where something else does".to_string();
+            damage.add_metadata(DamageKind::DoubleAllocation, Some(DeviceBlock(*place)), message);
         }
         seen.set(*place, true);
         stale.set(*place, true);
     }
-    let mut nobody = 0;
+    let mut unowned = 0;
     let mut first = None;
-    for place in allocator.taken_in_memory() {
+    for place in allocator.allocated_in_memory() {
         // Leaked data blocks have already been reported.
         if !seen.get(place) && !engine.cx.space.is_marked(place) {
             first = first.or(Some(place));
-            nobody += 1;
+            unowned += 1;
         }
     }
     if let Some(first) = first {
-        let words = format!("{nobody} blocks are taken and belong to nobody; the first");
-        damage.add_own(DamageKind::Leak, Some(DeviceBlock(first)), words);
+        let message = format!("{unowned} blocks are taken and belong to nobody; the first");
+        damage.add_metadata(DamageKind::Leak, Some(DeviceBlock(first)), message);
     }
 }
 
@@ -80,11 +84,11 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
 fn owners(engine: &Engine) -> Vec<(Owner, u64)> {
     let leaf = |leaf: &Leaf| match leaf.state {
         LeafState::OnDisk(home) => Some(home.place),
-        LeafState::Loaded => leaf.home.map(|home| home.place),
-        LeafState::Broken => None,
+        LeafState::Loaded => leaf.pointer.map(|home| home.place),
+        LeafState::Lost => None,
     };
     let leaves = engine.cx.index.leaves().values().filter_map(leaf);
-    let map = engine.cx.space.map().homes(MapPage(0));
+    let map = engine.cx.space.map().pointers(MapPage(0));
     let map = map.flat_map(|(_, home)| home.places);
     let directory = engine.checkpoints.directory().iter().copied();
     let log = engine.checkpoints.log_pages();

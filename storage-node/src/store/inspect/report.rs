@@ -7,7 +7,7 @@ use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
-use crate::store::format::note::{Note, Subject};
+use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::format::superblock::{Identity, Probe, Superblock};
 use crate::store::status::{OpenError, Space};
@@ -94,11 +94,11 @@ pub struct Contents {
     pub seals: Vec<(VolumeId, Generation)>,
     /// Metadata blobs stored by the node, such as the cluster's incarnation card, volume descriptors and group
     /// configurations.
-    pub notes: BTreeMap<Subject, Note>,
+    pub notes: BTreeMap<NoteSubject, Note>,
     /// The replicas, ordered by group. Limited to `InspectOptions::volume` if that is set.
     pub replicas: Vec<ReplicaSummary>,
     /// Amount verified, or `None` if verification was not requested.
-    pub verified: Option<Verified>,
+    pub verified: Option<VerifiedCounts>,
 }
 
 /// Summary of the log that follows the checkpoint used for recovery.
@@ -150,7 +150,7 @@ pub struct LayerSummary {
 
 /// Amount of data and metadata that an inspection has verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Verified {
+pub struct VerifiedCounts {
     /// Number of data blocks read and verified against their checksums.
     pub blocks: u64,
     /// Number of index pages that were verified against their CRCs or rebuilt from the log.
@@ -175,7 +175,7 @@ pub enum DamageKind {
     /// The index already marks a block's content as lost.
     Lost,
     /// Two owners claim the same device block.
-    Double,
+    DoubleAllocation,
     /// A block is in use but recorded as free, so it may be overwritten.
     Unmapped,
     /// Blocks are recorded as used, but nothing references them.
@@ -195,7 +195,7 @@ impl DamageKind {
             DamageKind::Checksum => "checksum",
             DamageKind::Unreadable => "unreadable",
             DamageKind::Lost => "lost",
-            DamageKind::Double => "double",
+            DamageKind::DoubleAllocation => "double",
             DamageKind::Unmapped => "unmapped",
             DamageKind::Leak => "leak",
             DamageKind::Count => "count",
@@ -234,7 +234,7 @@ pub struct Damage {
     /// Location of the damage on the device, or `None` if it has no specific location.
     pub place: Option<DeviceBlock>,
     /// Human-readable description of the damage.
-    pub words: String,
+    pub description: String,
 }
 
 impl fmt::Display for Damage {
@@ -253,7 +253,7 @@ impl fmt::Display for Damage {
             }
             f.write_str(": ")?;
         }
-        f.write_str(&self.words)?;
+        f.write_str(&self.description)?;
         match self.place {
             Some(place) => write!(f, " (device block {})", place.0),
             None => Ok(()),
@@ -279,12 +279,17 @@ impl DamageList {
     }
 
     /// Adds a finding about the device's own metadata, as opposed to a volume's blocks.
-    pub(super) fn add_own(&mut self, kind: DamageKind, place: Option<DeviceBlock>, words: impl Into<String>) {
+    pub(super) fn add_metadata(
+        &mut self,
+        kind: DamageKind,
+        place: Option<DeviceBlock>,
+        description: impl Into<String>,
+    ) {
         self.add(Damage {
             kind,
             blocks: None,
             place,
-            words: words.into(),
+            description: description.into(),
         });
     }
 }

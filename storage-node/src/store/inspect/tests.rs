@@ -30,7 +30,7 @@ fn used() -> Rig {
     }
     rig.call(hole_request(1, 0, 500, 100, WriteContent::Discard));
     rig.write(0, 0, 20, 101);
-    rig.pass_time();
+    rig.advance_time();
     assert!(rig.store.counters().checkpoints > 0, "the limits are tiny");
     rig
 }
@@ -105,7 +105,7 @@ fn what_was_cut_off_by_a_power_failure_is_no_damage() {
 fn a_flipped_bit_of_data_is_found_by_verify_and_named() {
     let mut rig = used();
     let at = place(&rig, 7);
-    rig.device.rot(at, 12_345);
+    rig.device.flip_bit(at, 12_345);
     assert_eq!(look(&mut rig.device, InspectOptions::default()).damage.total, 0);
     let inspection = look(&mut rig.device, VERIFY);
     let [damage] = inspection.damage.listed.as_slice() else {
@@ -181,7 +181,7 @@ fn every_block_of_metadata_that_rots_is_reported() {
         }
         found += 1;
         let mut device = rig.device.clone();
-        device.rot(DeviceBlock(place), 200);
+        device.flip_bit(DeviceBlock(place), 200);
         let inspection = look(&mut device, VERIFY);
         assert!(inspection.damage.total > 0, "block {place}");
         assert!(inspection.contents.is_ok(), "block {place}: another copy does");
@@ -207,7 +207,7 @@ fn a_page_of_the_index_that_rots_names_the_blocks_that_are_not_known() {
             continue;
         }
         let mut device = rig.device.clone();
-        device.rot(DeviceBlock(place), 4001);
+        device.flip_bit(DeviceBlock(place), 4001);
         let inspection = look(&mut device, InspectOptions::default());
         let kinds = inspection.damage.listed.iter().map(|damage| damage.kind);
         if kinds.clone().any(|kind| kind == DamageKind::IndexPage) {
@@ -245,11 +245,11 @@ fn what_is_no_store_is_said() {
         (0, 0, 0)
     );
     // Without two of its ends it is damaged, and says which.
-    device.rot(DeviceBlock(0), 400);
-    device.rot(DeviceBlock(1), 400);
+    device.flip_bit(DeviceBlock(0), 400);
+    device.flip_bit(DeviceBlock(1), 400);
     let inspection = look(&mut device, VERIFY);
     assert_eq!((inspection.damage.total, inspection.contents.is_ok()), (2, true));
-    device.rot(DeviceBlock(1023), 400);
+    device.flip_bit(DeviceBlock(1023), 400);
     let inspection = look(&mut device, VERIFY);
     assert!(matches!(inspection.contents, Err(OpenError::Damaged { .. })));
     assert_eq!(inspection.damage.total, 3);
@@ -312,7 +312,7 @@ fn a_damaged_copy_of_a_map_page_is_reported_and_the_contents_are_read_from_the_o
     let home = map_homes(&rig)[0];
     for place in home.places {
         let mut device = rig.device.clone();
-        device.rot(DeviceBlock(place), 77);
+        device.flip_bit(DeviceBlock(place), 77);
         let inspection = look(&mut device, VERIFY);
         let kinds: Vec<DamageKind> = inspection.damage.listed.iter().map(|damage| damage.kind).collect();
         assert_eq!(kinds, [DamageKind::MapPage]);
@@ -367,10 +367,10 @@ fn spread() -> Rig {
             range,
             version,
             content,
-            puts_back: false,
+            is_undo: false,
         });
     }
-    rig.pass_time();
+    rig.advance_time();
     rig
 }
 
@@ -398,7 +398,7 @@ fn a_leaf_that_rots_is_reported_once_and_nothing_is_concluded_from_it() {
             continue;
         }
         let mut device = rig.device.clone();
-        device.rot(DeviceBlock(place), 900);
+        device.flip_bit(DeviceBlock(place), 900);
         let inspection = look(&mut device, InspectOptions::default());
         match inspection.damage.listed.as_slice() {
             // A leaf that is not used any more, or is in the log as well.
@@ -428,7 +428,7 @@ fn nothing_that_stands_on_a_device_makes_it_panic() {
             let end = if prng.chance(1, 2) { 12 } else { blocks };
             let at = DeviceBlock(prng.below(end));
             match prng.below(3) {
-                0 => device.rot(at, prng.below(BLOCK_BYTES as u64 * 8) as usize),
+                0 => device.flip_bit(at, prng.below(BLOCK_BYTES as u64 * 8) as usize),
                 1 => {
                     // Sound, and in the wrong place.
                     let other = *device.peek(DeviceBlock(prng.below(blocks)));

@@ -23,19 +23,19 @@ pub(super) struct BlockCheck {
 /// Queue of data blocks to verify, and the progress so far.
 #[derive(Debug)]
 pub(super) struct DataCheck {
-    wanted: bool,
+    enabled: bool,
     queue: Vec<BlockCheck>,
     done: u64,
-    in_all: u64,
+    total: u64,
 }
 
 impl DataCheck {
     pub(super) fn new(wanted: bool, in_all: u64) -> DataCheck {
         DataCheck {
-            wanted,
+            enabled: wanted,
             queue: Vec::new(),
             done: 0,
-            in_all,
+            total: in_all,
         }
     }
 
@@ -44,13 +44,13 @@ impl DataCheck {
     }
 
     pub(super) fn add(&mut self, block: BlockCheck) {
-        if self.wanted {
+        if self.enabled {
             self.queue.push(block);
         }
     }
 
     /// Verifies the queued blocks in groups of `BLOCKS_TOGETHER`, leaving any remainder queued.
-    pub(super) fn go_on(
+    pub(super) fn verify_queued(
         &mut self,
         reader: &mut dyn BlockReader,
         damage: &mut DamageList,
@@ -70,7 +70,7 @@ impl DataCheck {
         damage: &mut DamageList,
         progress: &mut dyn FnMut(InspectProgress),
     ) {
-        self.go_on(reader, damage, progress);
+        self.verify_queued(reader, damage, progress);
         let blocks = std::mem::take(&mut self.queue);
         if !blocks.is_empty() {
             self.check(blocks, reader, damage, progress);
@@ -109,7 +109,7 @@ impl DataCheck {
             }
         }
         self.done += blocks.len() as u64;
-        progress(InspectProgress::Data(self.done, self.in_all, damage.total));
+        progress(InspectProgress::Data(self.done, self.total, damage.total));
     }
 }
 
@@ -135,7 +135,7 @@ fn compare(block: &BlockCheck, content: &[u8], damage: &mut DamageList) {
             kind: DamageKind::Checksum,
             blocks: Some(block.at),
             place: Some(DeviceBlock(block.place)),
-            words: format!("its checksum is {:08x}, it should be {:08x}", found.0, block.checksum),
+            description: format!("its checksum is {:08x}, it should be {:08x}", found.0, block.checksum),
         });
     }
 }
@@ -145,6 +145,6 @@ fn unreadable(block: &BlockCheck, error: DiskError, damage: &mut DamageList) {
         kind: DamageKind::Unreadable,
         blocks: Some(block.at),
         place: Some(DeviceBlock(block.place)),
-        words: error.to_string(),
+        description: error.to_string(),
     });
 }

@@ -6,16 +6,16 @@ use cairn_proto::disk::{DeviceBlock, DiskError};
 use cairn_proto::ids::{GroupId, Layer, Version};
 
 use super::owners::audit;
-use super::report::{Damage, DamageKind, DamageList, DamagedBlocks, LayerSummary, ReplicaSummary, Verified};
+use super::report::{Damage, DamageKind, DamageList, DamagedBlocks, LayerSummary, ReplicaSummary, VerifiedCounts};
 use super::verify::{BlockCheck, DataCheck};
 use super::{BlockReader, InspectOptions, InspectProgress};
 use crate::store::engine::Engine;
 use crate::store::format::entry::Entry;
 use crate::store::index::Effects;
-use crate::store::index::buffer::{Buffer, Merged};
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey};
+use crate::store::index::buffer::{Buffer, MergedPage};
+use crate::store::index::chunk::{ChunkKey, Page, PageKey, PagePointer};
 use crate::store::index::leaf::LeafState;
-use crate::store::index::resident::Resident;
+use crate::store::index::resident::ResidentPage;
 use crate::store::limits::PAGE_ENTRIES;
 use crate::store::space::bitmap::Bitmap;
 
@@ -36,24 +36,24 @@ pub(super) struct Walk<'a> {
     /// The current chunk, and the entries seen in its lower layers as (device location, block, version, checksum).
     shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
     /// The current chunk, and the device blocks of its index pages seen so far. Pages of one chunk may share a block.
-    homes: (ChunkKey, Vec<Home>),
+    page_blocks: (ChunkKey, Vec<PagePointer>),
     data: DataCheck,
     pages_read: u64,
-    pages_in_all: u64,
+    pages_total: u64,
     lost_pages: u64,
     lost_leaves: BTreeSet<ChunkKey>,
 }
 
 /// State of an index page before the scan reads it: in memory, on disk or lost.
-enum Found {
-    Entries(Box<Merged>, Option<Home>),
+enum PageSource {
+    Entries(Box<MergedPage>, Option<PagePointer>),
     /// The page must be read from this location, and then combined with these buffered changes.
-    OnDisk(Home, Buffer),
+    OnDisk(PagePointer, Buffer),
     Lost,
 }
 
 /// An item of the scan: the start of a chunk (`None`), or one of its pages with its number.
-type ChunkPage = (ChunkKey, Option<(u8, Found)>);
+type ChunkPage = (ChunkKey, Option<(u8, PageSource)>);
 
 /// Tracks the current contiguous run of data within a chunk, in order to count extents.
 #[derive(Default)]
@@ -81,9 +81,9 @@ impl<'a> Walk<'a> {
             damage,
             progress,
             shared: (ChunkKey::MIN, BTreeSet::new()),
-            homes: (ChunkKey::MIN, Vec::new()),
+            page_blocks: (ChunkKey::MIN, Vec::new()),
             pages_read: 0,
-            pages_in_all,
+            pages_total: pages_in_all,
             lost_pages: 0,
             lost_leaves: BTreeSet::new(),
         }
@@ -137,12 +137,12 @@ impl<'a> Walk<'a> {
     /// Loads those of `leaves` that are not in memory, and returns the ones it has loaded.
     fn load(&mut self, leaves: &[ChunkKey]) -> Vec<ChunkKey> {
         let end = self.engine.cx.identity.blocks - 1;
-        let mut homes: Vec<(ChunkKey, Home)> = Vec::new();
+        let mut homes: Vec<(ChunkKey, PagePointer)> = Vec::new();
         for key in leaves {
             match self.engine.cx.index.leaves()[key].state {
                 LeafState::OnDisk(home) => homes.push((*key, home)),
-                LeafState::Broken => {
-                    self.lost_leaf(*key, None, "the device knows that it has lost a leaf of its directory")
+                LeafState::Lost => {
+                    self.report_lost_leaf(*key, None, "the device knows that it has lost a leaf of its directory")
                 }
                 LeafState::Loaded => {}
             }
@@ -153,8 +153,8 @@ impl<'a> Walk<'a> {
         for ((key, home), block) in homes.into_iter().zip(self.reader.read(&wanted)) {
             let index = &mut self.engine.cx.index;
             index.loaded_leaf(key, home, &block.unwrap_or_default(), end, &mut Effects::default());
-            if index.leaves()[&key].state == LeafState::Broken {
-                self.lost_leaf(
+            if index.leaves()[&key].state == LeafState::Lost {
+                self.report_lost_leaf(
                     key,
                     Some(home),
                     "a leaf of the directory can't be read or its CRC is wrong",
@@ -176,10 +176,11 @@ impl<'a> Walk<'a> {
     }
 
     /// Reports the leaf at `key` as lost. A leaf may span several groups, but is reported only once.
-    fn lost_leaf(&mut self, key: ChunkKey, home: Option<Home>, words: &str) {
+    fn report_lost_leaf(&mut self, key: ChunkKey, home: Option<PagePointer>, description: &str) {
         if self.lost_leaves.insert(key) {
             let place = home.map(|home| DeviceBlock(home.place));
-            self.damage.add_own(DamageKind::IndexPage, place, words.to_string());
+            self.damage
+                .add_metadata(DamageKind::IndexPage, place, description.to_string());
         }
     }
 
@@ -194,10 +195,10 @@ impl<'a> Walk<'a> {
                 let found = match page {
                     Page::Uniform(_) => continue,
                     Page::Resident(resident) => {
-                        Found::Entries(Box::new(chunk.buffer.merged(number, resident)), resident.home)
+                        PageSource::Entries(Box::new(chunk.buffer.merged(number, resident)), resident.pointer)
                     }
-                    Page::OnDisk(home) => Found::OnDisk(*home, chunk.buffer.only(number)),
-                    Page::Broken => Found::Lost,
+                    Page::OnDisk(home) => PageSource::OnDisk(*home, chunk.buffer.clone_page(number)),
+                    Page::Lost => PageSource::Lost,
                 };
                 pages.push((*key, Some((number, found))));
             }
@@ -224,7 +225,7 @@ impl<'a> Walk<'a> {
             let wanted: Vec<(DeviceBlock, u32)> = together
                 .iter()
                 .filter_map(|(_, page)| match page {
-                    Some((_, Found::OnDisk(home, _))) => Some((DeviceBlock(home.place), 1)),
+                    Some((_, PageSource::OnDisk(home, _))) => Some((DeviceBlock(home.place), 1)),
                     _ => None,
                 })
                 .collect();
@@ -237,9 +238,9 @@ impl<'a> Walk<'a> {
                 };
                 let key = PageKey { chunk, page: number };
                 let content = match found {
-                    Found::Lost => Err("the device knows that it has lost this part of its index".to_string()),
-                    Found::Entries(entries, home) => Ok((entries, home)),
-                    Found::OnDisk(home, changes) => self.decode(
+                    PageSource::Lost => Err("the device knows that it has lost this part of its index".to_string()),
+                    PageSource::Entries(entries, home) => Ok((entries, home)),
+                    PageSource::OnDisk(home, changes) => self.decode(
                         (home, number),
                         &changes,
                         blocks.next().expect("one per page that is read"),
@@ -249,30 +250,30 @@ impl<'a> Walk<'a> {
                 self.pages_read += 1;
                 match content {
                     Ok((entries, home)) => self.page(key, &entries, home, layer, extents),
-                    Err(words) => self.lost(key, words),
+                    Err(description) => self.report_lost_page(key, description),
                 }
             }
-            (self.progress)(InspectProgress::Index(self.pages_read, self.pages_in_all));
-            self.data.go_on(self.reader, self.damage, self.progress);
+            (self.progress)(InspectProgress::Index(self.pages_read, self.pages_total));
+            self.data.verify_queued(self.reader, self.damage, self.progress);
         }
     }
 
     fn decode(
         &self,
-        (home, page): (Home, u8),
+        (home, page): (PagePointer, u8),
         changes: &Buffer,
         block: Result<bytes::Bytes, DiskError>,
-    ) -> Result<(Box<Merged>, Option<Home>), String> {
+    ) -> Result<(Box<MergedPage>, Option<PagePointer>), String> {
         let end = self.engine.cx.identity.blocks - 1;
-        match block.map(|block| Resident::decode(&block, home, page, end)) {
+        match block.map(|block| ResidentPage::decode(&block, home, page, end)) {
             Ok(Some(resident)) => Ok((Box::new(changes.merged(page, &resident)), Some(home))),
             Ok(None) => Err(format!("index page at device block {}: its CRC is wrong", home.place)),
             Err(error) => Err(format!("index page at device block {}: {error}", home.place)),
         }
     }
 
-    /// Reports index page `key` as lost, with the message `words`.
-    fn lost(&mut self, key: PageKey, words: String) {
+    /// Reports index page `key` as lost, with the message `description`.
+    fn report_lost_page(&mut self, key: PageKey, description: String) {
         self.lost_pages += 1;
         self.damage.add(Damage {
             kind: DamageKind::IndexPage,
@@ -281,29 +282,29 @@ impl<'a> Walk<'a> {
                 ..blocks_at(key, 0, None)
             }),
             place: None,
-            words,
+            description,
         });
     }
 
     fn page(
         &mut self,
         key: PageKey,
-        page: &Merged,
-        home: Option<Home>,
+        page: &MergedPage,
+        home: Option<PagePointer>,
         layer: &mut LayerSummary,
         extents: &mut Extents,
     ) {
-        if self.homes.0 != key.chunk {
-            self.homes = (key.chunk, Vec::new());
+        if self.page_blocks.0 != key.chunk {
+            self.page_blocks = (key.chunk, Vec::new());
         }
-        if let Some(home) = home.filter(|home| !self.homes.1.contains(home)) {
-            self.homes.1.push(home);
-            self.own(key, home.place);
+        if let Some(home) = home.filter(|home| !self.page_blocks.1.contains(home)) {
+            self.page_blocks.1.push(home);
+            self.claim_index_block(key, home.place);
         }
         // Data replaced by buffered changes is never read, but occupies space until the merge.
         for place in &page.replaced {
             layer.data_blocks += 1;
-            self.block(blocks_at(key, 0, None), *place);
+            self.claim_data_block(blocks_at(key, 0, None), *place);
         }
         for (slot, entry) in (0..).zip(&page.entries) {
             if (entry.data_place().is_none() && !entry.is_damaged()) || self.is_inherited(key, slot, entry) {
@@ -320,7 +321,7 @@ impl<'a> Walk<'a> {
                 Some(place) => {
                     layer.data_blocks += 1;
                     extents.add(key.chunk, place, layer);
-                    self.block(at, place);
+                    self.claim_data_block(at, place);
                     self.data.add(BlockCheck {
                         at,
                         place,
@@ -331,7 +332,7 @@ impl<'a> Walk<'a> {
                     kind: DamageKind::Lost,
                     blocks: Some(at),
                     place: None,
-                    words: "the device knows that it has lost this block".to_string(),
+                    description: "the device knows that it has lost this block".to_string(),
                 }),
             }
         }
@@ -354,9 +355,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks that device block `place`, which holds index page `key`, is allocated and has no other owner.
-    fn own(&mut self, key: PageKey, place: u64) {
-        let (kind, words) = if self.seen.set(place, true) {
-            (DamageKind::Double, "its index page stands where something else does")
+    fn claim_index_block(&mut self, key: PageKey, place: u64) {
+        let (kind, description) = if self.seen.set(place, true) {
+            (
+                DamageKind::DoubleAllocation,
+                "its index page stands where something else does",
+            )
         } else if !self.engine.cx.space.is_marked(place) {
             (DamageKind::Unmapped, "the free-space map does not know its index page")
         } else {
@@ -369,14 +373,17 @@ impl<'a> Walk<'a> {
                 ..blocks_at(key, 0, None)
             }),
             place: Some(DeviceBlock(place)),
-            words: words.to_string(),
+            description: description.to_string(),
         });
     }
 
     /// Checks that device block `place`, which holds the data of `at`, is allocated and has no other owner.
-    fn block(&mut self, at: DamagedBlocks, place: u64) {
-        let (kind, words) = if self.seen.set(place, true) {
-            (DamageKind::Double, "its data stands where something else does")
+    fn claim_data_block(&mut self, at: DamagedBlocks, place: u64) {
+        let (kind, description) = if self.seen.set(place, true) {
+            (
+                DamageKind::DoubleAllocation,
+                "its data stands where something else does",
+            )
         } else if !self.engine.cx.space.is_marked(place) {
             (DamageKind::Unmapped, "the free-space map does not know its data")
         } else {
@@ -386,46 +393,46 @@ impl<'a> Walk<'a> {
             kind,
             blocks: Some(at),
             place: Some(DeviceBlock(place)),
-            words: words.to_string(),
+            description: description.to_string(),
         });
     }
 
     /// Verifies the remaining data, and compares the blocks seen with the stored counts and the free-space map.
-    pub(super) fn finish(mut self, replicas: &[ReplicaSummary]) -> Verified {
+    pub(super) fn finish(mut self, replicas: &[ReplicaSummary]) -> VerifiedCounts {
         self.data.finish(self.reader, self.damage, self.progress);
         // If any page or leaf is lost, blocks that were not seen prove nothing.
         if self.lost_pages == 0 && self.lost_leaves.is_empty() {
             for replica in replicas {
                 let found: u64 = replica.layers.iter().map(|layer| layer.data_blocks).sum();
-                if self.engine.cx.index.tables().is_astray(replica.group) {
-                    let words = format!(
+                if self.engine.cx.index.tables().is_inconsistent(replica.group) {
+                    let description = format!(
                         "the replica of group {} does not fit its table and must be made anew",
                         replica.group
                     );
-                    self.damage.add_own(DamageKind::IndexPage, None, words);
+                    self.damage.add_metadata(DamageKind::IndexPage, None, description);
                 } else if found != replica.blocks_counted {
-                    let words = format!(
+                    let description = format!(
                         "the replica of group {} counts {} blocks of data and has {found}",
                         replica.group, replica.blocks_counted
                     );
-                    self.damage.add_own(DamageKind::Count, None, words);
+                    self.damage.add_metadata(DamageKind::Count, None, description);
                 }
             }
             if self.options.volume.is_none() {
-                self.leaks();
+                self.report_leaks();
                 if self.options.verify {
                     audit(self.engine, self.seen, self.damage);
                 }
             }
         }
-        Verified {
+        VerifiedCounts {
             blocks: self.data.verified(),
             index_pages: self.pages_read,
         }
     }
 
     /// Reports blocks that the free-space map marks as used but that no index entry references.
-    fn leaks(&mut self) {
+    fn report_leaks(&mut self) {
         let mut leaks = self
             .engine
             .cx
@@ -439,8 +446,9 @@ impl<'a> Walk<'a> {
                 true => " (left by a lost part of the index; they are given back when the node starts)",
                 false => "",
             };
-            let words = format!("{leaked} blocks are counted as data and nobody needs them{swept}; the first");
-            self.damage.add_own(DamageKind::Leak, Some(DeviceBlock(first)), words);
+            let description = format!("{leaked} blocks are counted as data and nobody needs them{swept}; the first");
+            self.damage
+                .add_metadata(DamageKind::Leak, Some(DeviceBlock(first)), description);
         }
     }
 }

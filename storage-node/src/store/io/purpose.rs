@@ -28,10 +28,10 @@ pub(crate) enum Purpose {
     HeaderFlush,
     ZeroAhead,
     /// Flush that makes the state accepted by recovery durable, before anything new is written.
-    BelievedFlush,
+    RecoveryFlush,
     /// Rewrite of a superblock copy, to repair it or to raise the feature level.
-    Mend,
-    MendFlush,
+    SuperblockWrite,
+    SuperblockFlush,
     /// Read issued by the scrub or by compaction, with that task's read id.
     Walk(Walker, u64),
     /// Write of blocks being moved by the compaction request with this ticket.
@@ -54,13 +54,13 @@ impl Purpose {
             | Purpose::CheckpointWrite
             | Purpose::HeaderWrite
             | Purpose::ZeroAhead
-            | Purpose::Mend
+            | Purpose::SuperblockWrite
             | Purpose::MoveWrite(_) => Durability::CachedWrite,
             Purpose::BatchFlush
             | Purpose::CheckpointFlush
             | Purpose::HeaderFlush
-            | Purpose::BelievedFlush
-            | Purpose::MendFlush => Durability::Flush,
+            | Purpose::RecoveryFlush
+            | Purpose::SuperblockFlush => Durability::Flush,
             Purpose::DurableBatch
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)

@@ -6,7 +6,7 @@ use cairn_proto::collections::Map;
 /// Counts the writes that need a flush to become durable. A flush covers the writes that had completed when it was
 /// issued. For simplicity, a flush issued while writes were in flight is treated as covering none.
 #[derive(Debug, Default)]
-pub(crate) struct Unflushed {
+pub(crate) struct UnflushedWrites {
     /// Number of writes issued so far that need a flush.
     begun: u64,
     in_flight: u64,
@@ -16,7 +16,7 @@ pub(crate) struct Unflushed {
     flushes: Map<u64, u64>,
 }
 
-impl Unflushed {
+impl UnflushedWrites {
     pub(crate) fn write_begun(&mut self) {
         self.begun += 1;
         self.in_flight += 1;
@@ -43,7 +43,7 @@ impl Unflushed {
     }
 
     /// Whether every write issued so far is known to be durable.
-    pub(crate) fn is_none(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.durable == self.begun
     }
 }
@@ -54,27 +54,27 @@ mod tests {
 
     #[test]
     fn a_flush_covers_what_had_ended_before_it_and_nothing_else() {
-        let mut unflushed = Unflushed::default();
-        assert!(unflushed.is_none());
+        let mut unflushed = UnflushedWrites::default();
+        assert!(unflushed.is_empty());
         unflushed.write_begun();
-        assert!(!unflushed.is_none());
+        assert!(!unflushed.is_empty());
         // In flight when the flush begins: not covered.
         unflushed.flush_begun(1);
         unflushed.write_ended();
         unflushed.flush_ended(1, true);
-        assert!(!unflushed.is_none());
+        assert!(!unflushed.is_empty());
         // One that fails covers nothing.
         unflushed.flush_begun(2);
         unflushed.flush_ended(2, false);
-        assert!(!unflushed.is_none());
+        assert!(!unflushed.is_empty());
         // A write that comes after the flush began is not covered.
         unflushed.flush_begun(3);
         unflushed.write_begun();
         unflushed.flush_ended(3, true);
-        assert!(!unflushed.is_none());
+        assert!(!unflushed.is_empty());
         unflushed.write_ended();
         unflushed.flush_begun(4);
         unflushed.flush_ended(4, true);
-        assert!(unflushed.is_none());
+        assert!(unflushed.is_empty());
     }
 }

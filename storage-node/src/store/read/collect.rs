@@ -17,8 +17,8 @@ use cairn_proto::units::BlockRange;
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
-use crate::store::index::load::For;
-use crate::store::index::{Index, Unknown};
+use crate::store::index::load::RequestKind;
+use crate::store::index::{Index, MissingPart};
 use crate::store::limits::{
     COLLECT_LOADS_MAX, COLLECT_LOOKS_AHEAD, COLLECT_PAGES_MAX, COLLECT_PARTS_AHEAD, PAGE_ENTRIES, PAGES_PER_CHUNK,
 };
@@ -39,7 +39,7 @@ pub(crate) struct CollectRequest {
 
 /// Filter that selects which blocks of an index page are listed.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct ListFilter {
     /// View under which the blocks are listed.
     view: Layer,
     above: Version,
@@ -47,13 +47,13 @@ struct Wanted {
     damaged_above: Version,
 }
 
-impl Wanted {
-    fn of(index: &Index, request: &CollectRequest, view: Layer) -> Wanted {
+impl ListFilter {
+    fn of(index: &Index, request: &CollectRequest, view: Layer) -> ListFilter {
         let damaged_above = match request.born_only {
             true => index.views(request.group.volume).born_above(view),
             false => request.above,
         };
-        Wanted {
+        ListFilter {
             view,
             above: request.above.max(damaged_above),
             damaged_above,
@@ -68,22 +68,22 @@ pub(crate) struct Collect {
     /// Position at which the listing continues after a wait. It must not restart on each attempt: earlier pages may be
     /// evicted before the next ones arrive, so it might never finish.
     at: Cursor,
-    found: Runs,
+    runs: RunList,
     /// Value of `Index::drops` when the listing started, used to detect a dropped replica.
     drops: u64,
     /// Index page or leaf whose load the listing is waiting for.
-    awaits: Option<Unknown>,
+    awaits: Option<MissingPart>,
     /// Keys that pin the other index parts that the listing needs while it waits.
     pins: Vec<PageKey>,
     /// Pages that the listing has prefetched and not yet listed.
-    ahead: Vec<PageKey>,
+    prefetched: Vec<PageKey>,
     /// Number of index pages and leaves that the listing may still load.
     loads_left: usize,
 }
 
 /// Accumulates the response to a `Collect` request, coalescing adjacent blocks into runs.
 #[derive(Clone, Debug)]
-struct Runs {
+struct RunList {
     runs: Vec<Run>,
     max: usize,
     /// Number of index pages that may still be examined. Bounds the work when few blocks are new, so that the response
@@ -93,38 +93,38 @@ struct Runs {
 
 /// One attempt to advance a `Collect` request using the index parts that are in memory.
 struct Listing<'a> {
-    found: &'a mut Runs,
+    runs: &'a mut RunList,
     /// Position at which the listing was blocked by a missing index part. Beyond it, the attempt only looks ahead for
     /// parts to prefetch.
     at: Option<Cursor>,
     /// Index parts to load: the one that blocked the listing, followed by those to prefetch.
-    missing: Vec<Unknown>,
+    missing: Vec<MissingPart>,
     /// Keys that pin the leaves of the chunk in which the listing was blocked.
     pins: Vec<PageKey>,
     /// Number of pages that the look-ahead for prefetching may still examine.
-    looks_left: usize,
+    lookahead_left: usize,
     /// Number of runs that will certainly still fit into the response after everything that the look-ahead has
     /// examined.
     room_ahead: usize,
     /// In-memory pages that this attempt has listed.
-    passed: Vec<PageKey>,
+    scanned: Vec<PageKey>,
 }
 
 impl Listing<'_> {
     /// Adds `run` to the response, or only counts it while looking ahead. Returns `false` if the response is full.
     fn push(&mut self, run: Run) -> bool {
         if self.at.is_none() {
-            return self.found.push(run);
+            return self.runs.push(run);
         }
         self.room_ahead = self.room_ahead.saturating_sub(1);
         self.room_ahead > 0
     }
 
     /// Charges one examined page to the work limit. Returns `false` if the limit is exhausted.
-    fn look(&mut self) -> bool {
+    fn charge_page(&mut self) -> bool {
         let left = match self.at {
-            None => &mut self.found.pages_left,
-            Some(_) => &mut self.looks_left,
+            None => &mut self.runs.pages_left,
+            Some(_) => &mut self.lookahead_left,
         };
         let may = *left > 0;
         *left -= usize::from(may);
@@ -133,30 +133,30 @@ impl Listing<'_> {
 
     /// Notes that `part` is not in memory and may contribute up to `runs` runs. It is scheduled for loading only if
     /// they will fit into the response.
-    fn lacks(&mut self, at: Cursor, part: Unknown, runs: u32) -> Result<(), Stop> {
+    fn note_missing(&mut self, at: Cursor, part: MissingPart, runs: u32) -> Result<(), StopReason> {
         let runs = runs as usize;
-        let is_page = matches!(part, Unknown::OnDisk(..));
+        let is_page = matches!(part, MissingPart::OnDisk(..));
         if self.at.is_none() {
-            self.room_ahead = self.found.max - self.found.runs.len();
-            if self.room_ahead < runs && !self.found.runs.is_empty() {
-                return Err(Stop::Full(at));
+            self.room_ahead = self.runs.max - self.runs.runs.len();
+            if self.room_ahead < runs && !self.runs.runs.is_empty() {
+                return Err(StopReason::Full(at));
             }
             self.at = Some(at);
         } else if self.room_ahead < runs || !is_page {
-            return Err(Stop::Enough);
+            return Err(StopReason::PrefetchLimit);
         }
         self.room_ahead = self.room_ahead.saturating_sub(runs);
         self.missing.push(part);
         match is_page && self.missing.len() < COLLECT_PARTS_AHEAD {
             true => Ok(()),
-            false => Err(Stop::Enough),
+            false => Err(StopReason::PrefetchLimit),
         }
     }
 }
 
-impl Runs {
-    fn new(request: &CollectRequest) -> Runs {
-        Runs {
+impl RunList {
+    fn new(request: &CollectRequest) -> RunList {
+        RunList {
             runs: Vec::new(),
             max: request.runs_max,
             pages_left: match request.above {
@@ -194,10 +194,10 @@ impl Runs {
 }
 
 /// Reason why an attempt to list blocks stopped early.
-enum Stop {
+enum StopReason {
     Full(Cursor),
     /// The look-ahead has found enough missing index parts to load in one round.
-    Enough,
+    PrefetchLimit,
 }
 
 impl Collect {
@@ -209,11 +209,11 @@ impl Collect {
         }
         Ok(Collect {
             at: request.from,
-            found: Runs::new(&request),
+            runs: RunList::new(&request),
             drops: index.drops(),
             awaits: None,
             pins: Vec::new(),
-            ahead: Vec::new(),
+            prefetched: Vec::new(),
             loads_left: COLLECT_LOADS_MAX,
             request,
         })
@@ -221,9 +221,10 @@ impl Collect {
 
     /// Continues the listing. Returns `true` if the response was sent, and `false` if it must wait for parts of the
     /// index.
-    pub(super) fn try_answer(&mut self, cx: &mut Context, ticket: Ticket) -> bool {
-        if self.awaits.is_some_and(|part| cx.index.is_on_its_way(part)) {
-            cx.index.pin(For::Read, self.pins.iter().chain(&self.ahead).copied());
+    pub(super) fn try_respond(&mut self, cx: &mut Context, ticket: Ticket) -> bool {
+        if self.awaits.is_some_and(|part| cx.index.pin_if_loading(part)) {
+            cx.index
+                .pin(RequestKind::Read, self.pins.iter().chain(&self.prefetched).copied());
             return false;
         }
         let request = self.request;
@@ -243,52 +244,52 @@ impl Collect {
             // Restart: the runs found so far may belong to a replica that has been dropped.
             self.drops = cx.index.drops();
             self.at = request.from;
-            self.found = Runs::new(&request);
+            self.runs = RunList::new(&request);
         }
-        let next = match self.list_on(cx) {
+        let next = match self.continue_listing(cx) {
             Ok(next) => next,
             // The load limit is reached. Still, every response must make progress, even if a chunk has very many
             // layers.
-            Err(missing) if self.loads_left == 0 && !self.is_ahead(missing[0]) && self.at > request.from => {
+            Err(missing) if self.loads_left == 0 && !self.is_prefetched(missing[0]) && self.at > request.from => {
                 Some(self.at)
             }
             Err(missing) => match self.load(cx, &missing) {
                 Ok(()) => return false,
                 // Return the partial result. The next request continues from here and gets the error.
-                Err(_) if !self.found.runs.is_empty() => Some(self.at),
+                Err(_) if !self.runs.runs.is_empty() => Some(self.at),
                 Err(error) => {
                     cx.io.fail(ticket, error);
                     return true;
                 }
             },
         };
-        let runs = std::mem::take(&mut self.found.runs);
+        let runs = std::mem::take(&mut self.runs.runs);
         cx.io.reply(ticket, StoreReply::Collected { runs, next });
         true
     }
 
     /// Lists as much as the in-memory index allows. Returns the cursor for the next request (`None` at the end), or
     /// fails with the index parts to load next.
-    fn list_on(&mut self, cx: &mut Context) -> Result<Option<Cursor>, Vec<Unknown>> {
+    fn continue_listing(&mut self, cx: &mut Context) -> Result<Option<Cursor>, Vec<MissingPart>> {
         let mut listing = Listing {
-            found: &mut self.found,
+            runs: &mut self.runs,
             at: None,
             missing: Vec::new(),
             pins: Vec::new(),
-            looks_left: COLLECT_LOOKS_AHEAD,
+            lookahead_left: COLLECT_LOOKS_AHEAD,
             room_ahead: 0,
-            passed: Vec::new(),
+            scanned: Vec::new(),
         };
         let request = CollectRequest {
             from: self.at,
             ..self.request
         };
         let stopped = listing.list(&cx.index, &request).err();
-        for page in self.ahead.extract_if(.., |page| listing.passed.contains(page)) {
-            cx.index.note_passed(page);
+        for page in self.prefetched.extract_if(.., |page| listing.scanned.contains(page)) {
+            cx.index.note_scanned(page);
         }
         match (listing.at, stopped) {
-            (None, Some(Stop::Full(cursor))) => Ok(Some(cursor)),
+            (None, Some(StopReason::Full(cursor))) => Ok(Some(cursor)),
             (None, _) => Ok(None),
             (Some(at), _) => {
                 (self.at, self.pins) = (at, listing.pins);
@@ -297,37 +298,38 @@ impl Collect {
         }
     }
 
-    fn is_ahead(&self, part: Unknown) -> bool {
-        matches!(part, Unknown::OnDisk(page, _) if self.ahead.contains(&page))
+    fn is_prefetched(&self, part: MissingPart) -> bool {
+        matches!(part, MissingPart::OnDisk(page, _) if self.prefetched.contains(&page))
     }
 
     /// Starts loading the first of `parts`, which blocks the listing, and prefetches the others.
-    fn load(&mut self, cx: &mut Context, parts: &[Unknown]) -> Result<(), StoreError> {
+    fn load(&mut self, cx: &mut Context, parts: &[MissingPart]) -> Result<(), StoreError> {
         let first = *parts.first().expect("something is missing");
-        if first == Unknown::Broken {
+        if first == MissingPart::Lost {
             return Err(StoreError::IndexDamaged);
         }
-        cx.load([first], For::Read).map_err(StoreError::Unreadable)?;
+        cx.load([first], RequestKind::Read).map_err(StoreError::Unreadable)?;
         for &part in parts {
             match part {
-                _ if self.is_ahead(part) => continue,
+                _ if self.is_prefetched(part) => continue,
                 _ if self.loads_left == 0 && part != first => break,
-                Unknown::OnDisk(page, _) => self.ahead.push(page),
+                MissingPart::OnDisk(page, _) => self.prefetched.push(page),
                 _ => {}
             }
             self.loads_left = self.loads_left.saturating_sub(1);
             // A prefetch error is reported when the listing reaches that part.
-            let _ = cx.load([part], For::Read);
+            let _ = cx.load([part], RequestKind::Read);
         }
         self.awaits = Some(first);
         cx.index.pin_part(first);
-        cx.index.pin(For::Read, self.pins.iter().chain(&self.ahead).copied());
+        cx.index
+            .pin(RequestKind::Read, self.pins.iter().chain(&self.prefetched).copied());
         Ok(())
     }
 }
 
 impl Listing<'_> {
-    fn list(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
+    fn list(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let first = ChunkKey {
             group: request.group,
             chunk: request.from.chunk,
@@ -341,10 +343,10 @@ impl Listing<'_> {
         if last < first {
             return Ok(());
         }
-        if request.born_only && index.recent().knows(request.group, request.above) {
+        if request.born_only && index.recent().covers(request.group, request.above) {
             // With part of the index lost, the replica's contents are unknown, even for recent changes.
             if request.from == Cursor::default() && index.is_index_lost(request.group) {
-                return self.lacks(request.from, Unknown::Broken, 0);
+                return self.note_missing(request.from, MissingPart::Lost, 0);
             }
             return self.list_recent(index, request);
         }
@@ -353,12 +355,12 @@ impl Listing<'_> {
         }
         let (leaf, _) = index.leaf_of(first);
         for (from, leaf) in index.leaves().range(leaf..=last) {
-            if let Some(unknown) = index.unknown_leaf(*from, leaf) {
+            if let Some(unknown) = index.missing_leaf(*from, leaf) {
                 let at = first.max(*from);
                 let block = if at == first { request.from.block } else { 0 };
                 let chunk = at.chunk;
                 let layer = at.layer;
-                return self.lacks(Cursor { chunk, layer, block }, unknown, 0);
+                return self.note_missing(Cursor { chunk, layer, block }, unknown, 0);
             }
             let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
             let chunks = chunks.take_while(|(key, _)| **key <= last);
@@ -369,7 +371,7 @@ impl Listing<'_> {
                 } else {
                     BLOCKS_PER_CHUNK
                 };
-                self.list_chunk(index, key, chunk, from..to, Wanted::of(index, request, key.layer))?;
+                self.list_chunk(index, key, chunk, from..to, ListFilter::of(index, request, key.layer))?;
             }
         }
         Ok(())
@@ -383,8 +385,8 @@ impl Listing<'_> {
         key: &ChunkKey,
         chunk: &Chunk,
         blocks: Range<u32>,
-        wanted: Wanted,
-    ) -> Result<(), Stop> {
+        wanted: ListFilter,
+    ) -> Result<(), StopReason> {
         let layer = wanted.view;
         let in_view = key.in_layer(wanted.view);
         let has_damage = index.damaged_in(in_view, blocks.clone()).next().is_some();
@@ -406,7 +408,7 @@ impl Listing<'_> {
             if listing.push(Run { layer, range, state }) {
                 Ok(())
             } else {
-                Err(Stop::Full(cursor(start)))
+                Err(StopReason::Full(cursor(start)))
             }
         };
         // If the chunk has no new version, only its damaged blocks are listed.
@@ -417,20 +419,20 @@ impl Listing<'_> {
         } else {
             u64::MAX
         };
-        if is_old && !self.look() {
-            return Err(Stop::Full(cursor(block)));
+        if is_old && !self.charge_page() {
+            return Err(StopReason::Full(cursor(block)));
         }
         while block < blocks.end {
             let page = (block / PAGE_ENTRIES) as u8;
             let end = ((u32::from(page) + 1) * PAGE_ENTRIES).min(blocks.end);
             let state = chunk.pages.get(&page);
-            if wanted_pages >> page & 1 == 0 && !matches!(state, Some(Page::Broken)) {
+            if wanted_pages >> page & 1 == 0 && !matches!(state, Some(Page::Lost)) {
                 block = end;
                 continue;
             }
-            let is_known = !matches!(state, Some(Page::OnDisk(_) | Page::Broken));
-            if is_known && !self.look() {
-                return Err(Stop::Full(cursor(block)));
+            let is_known = !matches!(state, Some(Page::OnDisk(_) | Page::Lost));
+            if is_known && !self.charge_page() {
+                return Err(StopReason::Full(cursor(block)));
             }
             match state {
                 Some(Page::Resident(resident)) => {
@@ -442,7 +444,7 @@ impl Listing<'_> {
                         }
                         add(self, block, 1, state)?;
                     }
-                    self.passed.extend(self.at.is_none().then(|| key.page(page)));
+                    self.scanned.extend(self.at.is_none().then(|| key.page(page)));
                     block = end;
                 }
                 Some(Page::Uniform(uniform)) => {
@@ -457,11 +459,11 @@ impl Listing<'_> {
                     block = end;
                 }
                 Some(Page::OnDisk(home)) => {
-                    self.lacks(cursor(block), Unknown::OnDisk(key.page(page), *home), end - block)?;
+                    self.note_missing(cursor(block), MissingPart::OnDisk(key.page(page), *home), end - block)?;
                     block = end;
                 }
-                Some(Page::Broken) => {
-                    self.lacks(cursor(block), Unknown::Broken, 0)?;
+                Some(Page::Lost) => {
+                    self.note_missing(cursor(block), MissingPart::Lost, 0)?;
                     block = end;
                 }
             }

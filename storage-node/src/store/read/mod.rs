@@ -15,12 +15,12 @@ pub(crate) use collect::CollectRequest;
 use slab::Slab;
 use smallvec::smallvec;
 
-use crate::store::Few;
+use crate::store::InlineVec;
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
-use crate::store::index::load::For;
-use crate::store::index::shown::Shown;
+use crate::store::index::load::RequestKind;
+use crate::store::index::visible::VisibleEntries;
 use crate::store::io::Purpose;
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::space::ReadNumber;
@@ -30,7 +30,7 @@ use crate::store::space::ReadNumber;
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     in_flight: Slab<ReadInFlight>,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<WaitingRequest>,
 }
 
 /// Id of a read request whose device reads are in flight.
@@ -42,7 +42,7 @@ pub(crate) struct ReadKey(usize);
 pub(crate) struct PieceNumber(u32);
 
 #[derive(Clone, Debug)]
-enum Waiting {
+enum WaitingRequest {
     /// A read request. The flag is `born_only`: whether to omit inherited blocks.
     Read(Ticket, Target, bool),
     Collect(Ticket, Box<Collect>),
@@ -54,7 +54,7 @@ struct ReadInFlight {
     ticket: Ticket,
     at: Target,
     blocks: Vec<BlockState>,
-    pieces: Few<Piece>,
+    pieces: InlineVec<Piece>,
     /// Number of device reads still in flight for this request.
     left: usize,
 }
@@ -63,32 +63,32 @@ struct ReadInFlight {
 #[derive(Debug)]
 struct Piece {
     /// Offset of each of the piece's blocks within the requested range.
-    indices: Few<u32>,
+    indices: InlineVec<u32>,
     /// Device location of the piece's first block.
     place: u64,
-    content: Found,
+    content: PieceData,
 }
 
 /// Data read so far for one contiguous piece of a read request.
 #[derive(Debug)]
-enum Found {
-    Nothing,
-    Whole(Bytes),
+enum PieceData {
+    Pending,
+    Complete(Bytes),
     /// Per-block results after the read of the entire piece has failed. `None` for each block that is unreadable.
     Blocks(Vec<Option<Bytes>>),
 }
 
-impl Waiting {
+impl WaitingRequest {
     /// Tries to execute the request. Returns `true` if it was issued or completed, and `false` if it must wait for
     /// parts of the index.
-    fn try_now(&mut self, reads: &mut Reads, cx: &mut Context) -> bool {
-        let (Waiting::Read(ticket, ..) | Waiting::Collect(ticket, _)) = self;
+    fn try_execute(&mut self, reads: &mut Reads, cx: &mut Context) -> bool {
+        let (WaitingRequest::Read(ticket, ..) | WaitingRequest::Collect(ticket, _)) = self;
         cx.io.charge(*ticket);
         let is_done = match self {
-            Waiting::Read(ticket, at, born_only) => reads.try_read(cx, *ticket, *at, *born_only),
-            Waiting::Collect(ticket, collect) => collect.try_answer(cx, *ticket),
+            WaitingRequest::Read(ticket, at, born_only) => reads.try_read(cx, *ticket, *at, *born_only),
+            WaitingRequest::Collect(ticket, collect) => collect.try_respond(cx, *ticket),
         };
-        cx.io.payer = Class::Guest;
+        cx.io.charged_class = Class::Guest;
         is_done
     }
 }
@@ -99,7 +99,7 @@ impl Reads {
             return cx.io.fail(ticket, StoreError::Invalid("a read has at most 256 blocks"));
         }
         let waiting = self.waiting.len();
-        self.try_or_wait(cx, Waiting::Read(ticket, at, born_only));
+        self.try_or_wait(cx, WaitingRequest::Read(ticket, at, born_only));
         match self.waiting.len() > waiting {
             true => cx.io.counters.index_misses += 1,
             false => cx.io.counters.index_hits += 1,
@@ -108,17 +108,17 @@ impl Reads {
 
     pub(crate) fn submit_collect(&mut self, cx: &mut Context, ticket: Ticket, request: CollectRequest) {
         match Collect::new(request, &cx.index) {
-            Ok(collect) => self.try_or_wait(cx, Waiting::Collect(ticket, Box::new(collect))),
+            Ok(collect) => self.try_or_wait(cx, WaitingRequest::Collect(ticket, Box::new(collect))),
             Err(error) => cx.io.fail(ticket, error),
         }
     }
 
-    fn try_or_wait(&mut self, cx: &mut Context, mut waiting: Waiting) {
-        if waiting.try_now(self, cx) {
+    fn try_or_wait(&mut self, cx: &mut Context, mut waiting: WaitingRequest) {
+        if waiting.try_execute(self, cx) {
             return;
         }
         if self.waiting.len() >= cx.limits.queued_requests_max {
-            let (Waiting::Read(ticket, ..) | Waiting::Collect(ticket, _)) = waiting;
+            let (WaitingRequest::Read(ticket, ..) | WaitingRequest::Collect(ticket, _)) = waiting;
             return cx.io.fail(ticket, StoreError::Busy);
         }
         self.waiting.push_back(waiting);
@@ -126,9 +126,9 @@ impl Reads {
 
     /// Retries all waiting requests. Called whenever a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context) {
-        cx.index.unpin(For::Read);
+        cx.index.unpin(RequestKind::Read);
         for mut waiting in std::mem::take(&mut self.waiting) {
-            if !waiting.try_now(self, cx) {
+            if !waiting.try_execute(self, cx) {
                 self.waiting.push_back(waiting);
             }
         }
@@ -141,12 +141,12 @@ impl Reads {
             cx.io.fail(ticket, error);
             return true;
         }
-        let found = cx.index.shown(&at).map(|shown| pieces_of(&shown, born_only));
+        let found = cx.index.visible_entries(&at).map(|shown| pieces_of(&shown, born_only));
         let (blocks, pieces) = match found {
             Ok(found) => found,
             Err(missing) => {
                 return cx
-                    .fetch(missing, For::Read)
+                    .fetch(missing, RequestKind::Read)
                     .map_err(|error| cx.io.fail(ticket, error))
                     .is_err();
             }
@@ -160,7 +160,14 @@ impl Reads {
         true
     }
 
-    fn send(&mut self, cx: &mut Context, ticket: Ticket, at: Target, blocks: Vec<BlockState>, pieces: Few<Piece>) {
+    fn send(
+        &mut self,
+        cx: &mut Context,
+        ticket: Ticket,
+        at: Target,
+        blocks: Vec<BlockState>,
+        pieces: InlineVec<Piece>,
+    ) {
         let number = cx.space.begin_read();
         let entry = self.in_flight.vacant_entry();
         for (i, piece) in (0..).zip(pieces.iter()) {
@@ -195,11 +202,11 @@ impl Reads {
         match result {
             Ok(content) => {
                 assert_eq!(content.len(), count * BLOCK_BYTES, "bytes of a read of {count} blocks");
-                piece.content = Found::Whole(content);
+                piece.content = PieceData::Complete(content);
                 read.left -= 1;
             }
             Err(_) if count > 1 => {
-                piece.content = Found::Blocks(vec![None; count]);
+                piece.content = PieceData::Blocks(vec![None; count]);
                 read.left += count - 1;
                 for block in 0..count as u32 {
                     let purpose = Purpose::ReadBlock(key, number, block);
@@ -207,11 +214,11 @@ impl Reads {
                 }
             }
             Err(_) => {
-                piece.content = Found::Blocks(vec![None]);
+                piece.content = PieceData::Blocks(vec![None]);
                 read.left -= 1;
             }
         }
-        self.end(cx, key);
+        self.finish_if_complete(cx, key);
     }
 
     /// Handles the completion of a single-block retry, issued after a larger read had failed.
@@ -225,26 +232,26 @@ impl Reads {
     ) {
         let read = &mut self.in_flight[key.0];
         read.left -= 1;
-        let Found::Blocks(blocks) = &mut read.pieces[number.0 as usize].content else {
+        let PieceData::Blocks(blocks) = &mut read.pieces[number.0 as usize].content else {
             panic!("{number:?} of {read:?} is read block by block");
         };
         blocks[block as usize] = result.ok();
-        self.end(cx, key);
+        self.finish_if_complete(cx, key);
     }
 
     /// Responds to the read request `key` if all its device reads have completed.
-    fn end(&mut self, cx: &mut Context, key: ReadKey) {
+    fn finish_if_complete(&mut self, cx: &mut Context, key: ReadKey) {
         if self.in_flight[key.0].left == 0 {
             let read = self.in_flight.remove(key.0);
             cx.space.end_read(read.number);
-            read.answer(cx);
+            read.respond(cx);
         }
     }
 }
 
 /// Returns the state of each block in `shown`, and the contiguous device reads needed to fetch their data.
-fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>) {
-    let mut pieces: Few<Piece> = Few::new();
+fn pieces_of(shown: &VisibleEntries<'_>, born_only: bool) -> (Vec<BlockState>, InlineVec<Piece>) {
+    let mut pieces: InlineVec<Piece> = InlineVec::new();
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
         match (entry.data_place(), pieces.last_mut()) {
             (None, _) => {}
@@ -254,7 +261,7 @@ fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>
             (Some(place), _) => pieces.push(Piece {
                 indices: smallvec![index],
                 place,
-                content: Found::Nothing,
+                content: PieceData::Pending,
             }),
         }
         entry.state()
@@ -265,7 +272,7 @@ fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>
 impl ReadInFlight {
     /// Verifies each block against its checksum, and responds with the intact data. The other blocks are reported as
     /// damaged.
-    fn answer(mut self, cx: &mut Context) {
+    fn respond(mut self, cx: &mut Context) {
         let mut bytes = Vec::with_capacity(self.pieces.len());
         let key = self.at.key();
         for piece in self.pieces.iter() {
@@ -319,15 +326,15 @@ impl Piece {
     /// Returns the content of the piece's block `i`, or `None` if it was unreadable.
     fn block(&self, i: usize) -> Option<Bytes> {
         match &self.content {
-            Found::Nothing => unreachable!("a read is answered when all of it has come"),
-            Found::Whole(content) => Some(content.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES)),
-            Found::Blocks(blocks) => blocks[i].clone(),
+            PieceData::Pending => unreachable!("a read is answered when all of it has come"),
+            PieceData::Complete(content) => Some(content.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES)),
+            PieceData::Blocks(blocks) => blocks[i].clone(),
         }
     }
 
     /// Joins two slices of this piece's buffer without copying, if `second` directly follows `first` in memory.
     fn joined(&self, first: &Bytes, second: &Bytes) -> Option<Bytes> {
-        let Found::Whole(content) = &self.content else {
+        let PieceData::Complete(content) = &self.content else {
             return None;
         };
         let start = first.as_ptr() as usize - content.as_ptr() as usize;

@@ -12,14 +12,14 @@ use super::reads::BlockRead;
 use super::{Outcome, Phase, Recovery};
 use crate::store::commit::LogPosition;
 use crate::store::format::record::{BatchHeader, HeaderError, LogAhead, Record};
-use crate::store::index::chunk::{ChunkKey, Home, PageKey};
-use crate::store::index::{Effects, Unknown};
+use crate::store::index::chunk::{ChunkKey, PageKey, PagePointer};
+use crate::store::index::{Effects, MissingPart};
 use crate::store::limits::{RECOVERY_READ_BLOCKS_MAX, REPLAY_BATCHES_MAX};
 use crate::store::status::OpenError;
 
 /// A position in the log during recovery, just after the record of one commit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogPlace {
+pub(super) struct LogCursor {
     pub(super) position: LogPosition,
     /// Device locations at which the log continues.
     pub(super) ahead: LogAhead,
@@ -41,7 +41,7 @@ pub(super) struct ReadRecord {
     pub(super) header: BatchHeader,
     pub(super) records: Vec<Record>,
     /// Log position before this record, to return to if it is discarded.
-    before: LogPlace,
+    before: LogCursor,
 }
 
 /// A data block of the last log record, to be verified against its checksum.
@@ -55,14 +55,14 @@ pub(super) struct DataBlock {
 
 /// An index leaf or page that is being read for replay.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wanted {
-    Leaf(ChunkKey, Home),
-    Page(PageKey, Home),
+pub(super) enum ReplayLoad {
+    Leaf(ChunkKey, PagePointer),
+    Page(PageKey, PagePointer),
 }
 
 /// Step with which recovery continues after the queued records have been replayed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum After {
+pub(super) enum NextStep {
     /// Read the next log record.
     Next,
     /// The log appears to end here; search for a later record to rule out damage.
@@ -98,8 +98,8 @@ impl Recovery {
         self.read((next..end).collect());
     }
 
-    pub(super) fn record_first(&mut self, results: Vec<BlockRead>) -> Step {
-        let LogPlace { position, ahead } = self.loaded.place;
+    pub(super) fn handle_record_first(&mut self, results: Vec<BlockRead>) -> Step {
+        let LogCursor { position, ahead } = self.loaded.place;
         let next = ahead.next;
         let mut first_error = None;
         for (place, result) in (next..).zip(results) {
@@ -117,13 +117,13 @@ impl Recovery {
         let first = cache.get(&next).expect("it was just read").clone();
         let peek = BatchHeader::peek(&first, self.header().device, self.end());
         let Some(peek) = peek.filter(|peek| (peek.seq, peek.places[0]) == (position.seq + 1, next)) else {
-            return self.apply_confirmed(After::EndOfLog);
+            return self.apply_confirmed(NextStep::EndOfLog);
         };
         let rest = &peek.places[1..];
         let cached: Option<Vec<&[u8]>> = rest.iter().map(|place| Some(&cache.get(place)?[..])).collect();
         if let Some(cached) = cached {
             let pages = [&[&first[..]][..], &cached].concat().concat();
-            return self.record_read(&pages);
+            return self.handle_record(&pages);
         }
         let wanted = rest.to_vec();
         self.phase = Phase::RecordRest(peek.places, first);
@@ -131,24 +131,24 @@ impl Recovery {
         Ok(None)
     }
 
-    pub(super) fn record_rest(&mut self, places: &[u64], first: &Bytes, results: Vec<BlockRead>) -> Step {
+    pub(super) fn handle_record_rest(&mut self, places: &[u64], first: &Bytes, results: Vec<BlockRead>) -> Step {
         let mut pages = Vec::with_capacity(places.len() * BLOCK_BYTES);
         pages.extend_from_slice(first);
         for (place, result) in places[1..].iter().zip(results) {
             let page = result.map_err(|error| OpenError::LogUnreadable { place: *place, error })?;
             pages.extend_from_slice(&page);
         }
-        self.record_read(&pages)
+        self.handle_record(&pages)
     }
 
-    fn record_read(&mut self, pages: &[u8]) -> Step {
+    fn handle_record(&mut self, pages: &[u8]) -> Step {
         let before = self.loaded.place;
         let (header, crc, records) = match BatchHeader::decode(pages, self.end()) {
             Ok(decoded) => decoded,
-            Err(HeaderError::NotARecord) => return self.apply_confirmed(After::EndOfLog),
+            Err(HeaderError::NotARecord) => return self.apply_confirmed(NextStep::EndOfLog),
             Err(error) => {
                 return Err(OpenError::Damaged {
-                    words: format!("commit {} of its log: {error}", before.position.seq + 1),
+                    description: format!("commit {} of its log: {error}", before.position.seq + 1),
                 });
             }
         };
@@ -159,7 +159,7 @@ impl Recovery {
             return Err(self.log_damaged(before.position.seq, place, header.seq));
         }
         self.check_checkpoint(&header)?;
-        self.loaded.place = LogPlace {
+        self.loaded.place = LogCursor {
             position: LogPosition { seq: header.seq, crc },
             ahead: header.ahead,
         };
@@ -171,7 +171,7 @@ impl Recovery {
         let log = &mut self.loaded.log;
         log.confirmed.extend(log.last.replace(record));
         if log.confirmed.len() >= REPLAY_BATCHES_MAX {
-            return self.apply_confirmed(After::Next);
+            return self.apply_confirmed(NextStep::Next);
         }
         self.read_record();
         Ok(None)
@@ -185,7 +185,7 @@ impl Recovery {
             return Ok(());
         }
         Err(OpenError::Damaged {
-            words: format!(
+            description: format!(
                 "commit {} of its log was written after checkpoint {}, and the newest that can be read is {chosen}",
                 header.seq, header.checkpoint
             ),
@@ -193,7 +193,7 @@ impl Recovery {
     }
 
     /// Starts replaying the records that have a successor, by loading the index pages that they need.
-    fn apply_confirmed(&mut self, after: After) -> Step {
+    fn apply_confirmed(&mut self, after: NextStep) -> Step {
         let records = std::mem::take(&mut self.loaded.log.confirmed);
         self.load_pages(records, after);
         Ok(None)
@@ -201,29 +201,29 @@ impl Recovery {
 
     /// Returns the index leaves and pages that `records` need and that are not in memory, by device location. Pages are
     /// known only once their leaf is loaded.
-    fn wanted_by<'a>(&self, records: impl IntoIterator<Item = &'a ReadRecord>) -> BTreeMap<u64, Wanted> {
+    fn loads_for<'a>(&self, records: impl IntoIterator<Item = &'a ReadRecord>) -> BTreeMap<u64, ReplayLoad> {
         let records = records.into_iter().flat_map(|record| &record.records);
-        let unknown = records.flat_map(|record| self.loaded.index.unknown_of(record));
+        let unknown = records.flat_map(|record| self.loaded.index.missing_for(record));
         let wanted = unknown.filter_map(|unknown| match unknown {
-            Unknown::Leaf(key, home) => Some((home.place, Wanted::Leaf(key, home))),
-            Unknown::OnDisk(key, home) => Some((home.place, Wanted::Page(key, home))),
-            Unknown::Broken => None,
+            MissingPart::Leaf(key, home) => Some((home.place, ReplayLoad::Leaf(key, home))),
+            MissingPart::OnDisk(key, home) => Some((home.place, ReplayLoad::Page(key, home))),
+            MissingPart::Lost => None,
         });
         wanted.collect()
     }
 
-    fn load_pages(&mut self, records: VecDeque<ReadRecord>, after: After) {
-        let wanted = self.wanted_by(&records);
+    fn load_pages(&mut self, records: VecDeque<ReadRecord>, after: NextStep) {
+        let wanted = self.loads_for(&records);
         let places = wanted.keys().copied().collect();
         self.phase = Phase::Pages(wanted.into_values().collect(), records, after);
         self.read(places);
     }
 
-    pub(super) fn pages(
+    pub(super) fn handle_pages(
         &mut self,
-        wanted: Vec<Wanted>,
+        wanted: Vec<ReplayLoad>,
         mut records: VecDeque<ReadRecord>,
-        after: After,
+        after: NextStep,
         results: Vec<BlockRead>,
     ) -> Step {
         let end = self.end();
@@ -231,7 +231,7 @@ impl Recovery {
         let mut effects = Effects::default();
         for (wanted, result) in wanted.into_iter().zip(results) {
             match wanted {
-                Wanted::Leaf(key, home) => {
+                ReplayLoad::Leaf(key, home) => {
                     let error = result.as_ref().err().copied();
                     let block = result.unwrap_or_default();
                     let lost = effects.stale_leaves.len();
@@ -240,7 +240,7 @@ impl Recovery {
                         self.loaded.lost_parts.note(home.place, error);
                     }
                 }
-                Wanted::Page(key, home) => {
+                ReplayLoad::Page(key, home) => {
                     let error = result.as_ref().err().copied();
                     let block = result.unwrap_or_default();
                     let map = self.loaded.map.marked();
@@ -254,24 +254,24 @@ impl Recovery {
         }
         self.loaded.index_lost |= !effects.stale_leaves.is_empty();
         self.loaded.account(effects).map_err(|place| OpenError::Damaged {
-            words: format!("its free-space map does not know the index page at block {place}"),
+            description: format!("its free-space map does not know the index page at block {place}"),
         })?;
         while let Some(record) = records.front() {
             // More loads may be needed: a loaded leaf reveals its pages, and an earlier record may have moved this
             // record's key range to another leaf.
-            if !self.wanted_by([record]).is_empty() {
+            if !self.loads_for([record]).is_empty() {
                 self.load_pages(records, after);
                 return Ok(None);
             }
             let record = records.pop_front().expect("it has a front");
             self.loaded.apply(&record.header, &record.records)?;
-            self.loaded.index.pack_opened(self.limits.open_pages_max());
+            self.loaded.index.pack_oldest(self.limits.open_pages_max());
             self.progress.batches += 1;
         }
         match after {
-            After::Next => self.read_record(),
-            After::EndOfLog => self.look_beyond(),
-            After::Finish => return Ok(self.replayed(false)),
+            NextStep::Next => self.read_record(),
+            NextStep::EndOfLog => self.probe_ahead(),
+            NextStep::Finish => return Ok(self.finish_replay(false)),
         }
         Ok(None)
     }
@@ -282,15 +282,15 @@ impl Recovery {
     ///
     /// The same search is done for the last record that was found. It may be a batch that an earlier recovery
     /// discarded, if the batch that should have overwritten it was lost.
-    fn look_beyond(&mut self) {
+    fn probe_ahead(&mut self) {
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let ahead = before.iter().chain([&self.loaded.place]).map(|from| &from.ahead);
         let places: BTreeSet<u64> = ahead.flat_map(|ahead| ahead.places().chain([ahead.next])).collect();
-        self.phase = Phase::Beyond;
+        self.phase = Phase::ProbeAhead;
         self.read(places.into_iter().collect());
     }
 
-    pub(super) fn beyond(&mut self, results: Vec<BlockRead>) -> Step {
+    pub(super) fn handle_probe_ahead(&mut self, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let device = self.header().device;
@@ -304,7 +304,7 @@ impl Recovery {
             // Use the record's intended location, not where it was found: a misdirected write may have landed on the
             // missing record.
             let belongs = peek.places[0];
-            let lost = |from: &LogPlace| from.ahead.allows(belongs) && peek.seq >= from.position.seq + 2;
+            let lost = |from: &LogCursor| from.ahead.allows(belongs) && peek.seq >= from.position.seq + 2;
             if lost(&here) {
                 return Err(self.log_damaged(here.position.seq + 1, here.ahead.next, peek.seq));
             }
@@ -314,7 +314,7 @@ impl Recovery {
                 return Err(self.log_damaged(before.position.seq + 1, before.ahead.next, peek.seq));
             }
         }
-        self.look_at_last();
+        self.read_last_data();
         Ok(None)
     }
 
@@ -323,7 +323,7 @@ impl Recovery {
     }
 
     /// Starts reading the data of the last log record, which is accepted only if that data is intact.
-    fn look_at_last(&mut self) {
+    fn read_last_data(&mut self) {
         let mut blocks = Vec::new();
         let last = self.loaded.log.last.iter();
         for record in last.flat_map(|last| &last.records) {
@@ -341,7 +341,7 @@ impl Recovery {
         self.read(wanted);
     }
 
-    pub(super) fn last_data(&mut self, blocks: Vec<DataBlock>, results: Vec<BlockRead>) -> Step {
+    pub(super) fn handle_last_data(&mut self, blocks: Vec<DataBlock>, results: Vec<BlockRead>) -> Step {
         let here = self.loaded.place;
         let device = self.header().device;
         let end = self.end();
@@ -361,13 +361,13 @@ impl Recovery {
         }
         let believed = !torn || confirmed;
         let Some(last) = self.loaded.log.last.take() else {
-            return Ok(self.replayed(false));
+            return Ok(self.finish_replay(false));
         };
         if believed || self.limits.planted.is(Planted::SkipDataChecksum) {
-            self.load_pages(VecDeque::from([last]), After::Finish);
+            self.load_pages(VecDeque::from([last]), NextStep::Finish);
             return Ok(None);
         }
         self.loaded.place = last.before;
-        Ok(self.replayed(true))
+        Ok(self.finish_replay(true))
     }
 }

@@ -3,13 +3,13 @@
 use super::reads::BlockRead;
 use super::{Phase, Recovery};
 use crate::store::limits::{MAP_JOURNAL_STEP, MAP_PAGES_AT_OPENING, SWEEP_MAP_PAGES};
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::map::{MapPage, MapPointer};
 use crate::store::status::OpenError;
 
 /// Free-space map blocks being read during recovery: all first copies, followed by all second copies if `copies` is 2.
 #[derive(Debug)]
 pub(super) struct MapRead {
-    homes: Vec<(MapPage, MapHome)>,
+    pointers: Vec<(MapPage, MapPointer)>,
     copies: usize,
 }
 
@@ -19,9 +19,9 @@ impl Recovery {
     pub(super) fn read_journal(&mut self, from: usize) -> Result<(), OpenError> {
         let map = &self.loaded.map;
         let from = MapPage((map.pages() + from) as u32);
-        let homes: Vec<_> = map.homes(from).take(MAP_JOURNAL_STEP).collect();
+        let homes: Vec<_> = map.pointers(from).take(MAP_JOURNAL_STEP).collect();
         if !homes.is_empty() {
-            let is_long = map.journal.blocks().len() > MAP_JOURNAL_STEP && !self.is_a_look;
+            let is_long = map.journal.blocks().len() > MAP_JOURNAL_STEP && !self.is_inspection;
             self.read_map(homes, if is_long { 1 } else { 2 });
             return Ok(());
         }
@@ -30,7 +30,7 @@ impl Recovery {
             return self.try_checkpoint("the free-space map does not agree with its checkpoint");
         }
         self.loaded.index_blocks = header.index_blocks;
-        let places = map.homes(MapPage(0)).flat_map(|(_, home)| home.places);
+        let places = map.pointers(MapPage(0)).flat_map(|(_, home)| home.places);
         self.loaded.metadata.extend(places);
         self.read_pages(MapPage(0));
         Ok(())
@@ -40,11 +40,13 @@ impl Recovery {
     /// shows how much of a file is in use. An inspection reads all pages, starting at `from`.
     fn read_pages(&mut self, from: MapPage) {
         let map = &self.loaded.map;
-        let stored = map.homes(from).take_while(|(page, _)| (page.0 as usize) < map.pages());
-        let homes: Vec<_> = if self.is_a_look {
+        let stored = map
+            .pointers(from)
+            .take_while(|(page, _)| (page.0 as usize) < map.pages());
+        let homes: Vec<_> = if self.is_inspection {
             stored.take(MAP_JOURNAL_STEP).collect()
         } else {
-            let last = map.used().rev().find_map(|(page, ..)| Some((page, map.home(page)?)));
+            let last = map.used().rev().find_map(|(page, ..)| Some((page, map.pointer(page)?)));
             let first = stored.take_while(|(page, _)| (page.0 as usize) < self.first_pages());
             let last = last.filter(|(page, _)| *page >= from && page.0 as usize >= self.first_pages());
             first.chain(last).collect()
@@ -66,15 +68,22 @@ impl Recovery {
         pages.min(self.limits.map_pages_max())
     }
 
-    fn read_map(&mut self, homes: Vec<(MapPage, MapHome)>, copies: usize) {
+    fn read_map(&mut self, homes: Vec<(MapPage, MapPointer)>, copies: usize) {
         let places = (0..copies).flat_map(|copy| homes.iter().map(move |(_, home)| home.places[copy]));
         self.read(places.collect());
-        self.phase = Phase::Map(MapRead { homes, copies });
+        self.phase = Phase::Map(MapRead {
+            pointers: homes,
+            copies,
+        });
     }
 
-    pub(super) fn map(&mut self, read: MapRead, results: Vec<BlockRead>) -> Result<(), OpenError> {
-        let MapRead { homes, copies } = read;
-        let is_good = |(block, (_, home)): (BlockRead, &(MapPage, MapHome))| block.ok().filter(|block| home.has(block));
+    pub(super) fn handle_map(&mut self, read: MapRead, results: Vec<BlockRead>) -> Result<(), OpenError> {
+        let MapRead {
+            pointers: homes,
+            copies,
+        } = read;
+        let is_good =
+            |(block, (_, home)): (BlockRead, &(MapPage, MapPointer))| block.ok().filter(|block| home.matches(block));
         let blocks: Vec<_> = results.into_iter().zip(homes.iter().cycle()).map(is_good).collect();
         if copies == 1 && blocks.contains(&None) {
             self.read_map(homes, 2);
@@ -106,11 +115,11 @@ impl Recovery {
     }
 }
 
-impl super::Loaded {
+impl super::ReplayState {
     /// Brings those free-space map `pages` into memory that have no on-disk copy, and so need no read.
     pub(super) fn page_in_unstored(&mut self, pages: Vec<MapPage>) {
         for page in pages {
-            if self.map.home(page).is_none() && !self.map.resident().contains(&page) {
+            if self.map.pointer(page).is_none() && !self.map.resident().contains(&page) {
                 self.map.page_in(page, None);
             }
         }

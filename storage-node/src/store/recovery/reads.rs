@@ -81,7 +81,7 @@ impl ReadSet {
     }
 
     /// Whether all reads of the set have completed.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.in_flight.is_empty() && self.to_send.is_empty()
     }
 
@@ -92,7 +92,7 @@ impl ReadSet {
     }
 
     /// Enqueues the failed blocks to be read again, keeping the successful results.
-    pub(super) fn again(&mut self) {
+    pub(super) fn retry_failed(&mut self) {
         for (index, result) in self.results.iter_mut().enumerate() {
             if matches!(result, Some(Err(_))) {
                 *result = None;
@@ -103,7 +103,7 @@ impl ReadSet {
 
     /// Takes the result of each block, or returns `None` while reads are outstanding.
     pub(super) fn take(&mut self) -> Option<Vec<BlockRead>> {
-        if !self.is_over() {
+        if !self.is_complete() {
             return None;
         }
         let results = std::mem::take(&mut self.results);
@@ -167,11 +167,11 @@ mod tests {
         let eio = DiskError { errno: 5 };
         set.done(sent[0].0, Ok(BlockBuf::zeroed(1).freeze()));
         set.done(sent[2].0, Err(eio));
-        assert!(!set.is_over(), "one is still being read");
+        assert!(!set.is_complete(), "one is still being read");
         set.done(sent[1].0, Err(eio));
-        assert!(set.is_over());
+        assert!(set.is_complete());
         assert_eq!(set.first_failed(), Some((9, eio)));
-        set.again();
+        set.retry_failed();
         assert!(set.take().is_none());
         set.send(&mut io, 8);
         let sent = reads(&mut io);

@@ -6,11 +6,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use super::reads::BlockRead;
-use super::{Loaded, Outcome, Phase, Recovery};
-use crate::store::index::buffer::{Buffer, Merged};
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page};
+use super::{Outcome, Phase, Recovery, ReplayState};
+use crate::store::index::buffer::{Buffer, MergedPage};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PagePointer};
 use crate::store::index::leaf::{LeafState, decode_leaf};
-use crate::store::index::resident::Resident;
+use crate::store::index::resident::ResidentPage;
 use crate::store::limits::{SWEEP_BLOCKS_MAX, SWEEP_INDEX_BLOCKS_MAX, SWEEP_LEAVES, SWEEP_PAGES};
 use crate::store::space::bitmap::Bitmap;
 
@@ -24,17 +24,17 @@ pub(super) struct Sweep {
     /// Key of the next leaf to examine, or `None` after the last one.
     next: Option<ChunkKey>,
     /// Index leaves whose reads are in flight.
-    leaves: Vec<(ChunkKey, Home)>,
+    leaves: Vec<(ChunkKey, PagePointer)>,
     /// Index pages yet to be read, as (location, whether it may share data blocks, page number, buffered changes).
-    pages: VecDeque<(Home, bool, u8, Buffer)>,
+    pages: VecDeque<(PagePointer, bool, u8, Buffer)>,
     /// Index pages whose reads are in flight, in the same form as `pages`.
-    reading: Vec<(Home, bool, u8, Buffer)>,
+    reading: Vec<(PagePointer, bool, u8, Buffer)>,
     /// Device blocks found so far to be referenced.
-    needed: Bitmap,
+    referenced: Bitmap,
     /// Number of device blocks with index pages found so far in this pass.
     index_pages: u64,
     /// Number of index page blocks found by the first pass, for progress reporting.
-    pages_in_all: u64,
+    pages_total: u64,
 }
 
 /// Pass of the sweep for leaked blocks. The first reads only the leaves, which are few and reveal whether any page is
@@ -47,7 +47,7 @@ enum Pass {
 
 /// Error that aborts the sweep: part of the index is lost, unreadable or inconsistent with the free-space map, so
 /// unseen blocks cannot be assumed to be leaked.
-struct Unsure;
+struct SweepError;
 
 impl Sweep {
     fn new(discarded: bool, end: u64) -> Sweep {
@@ -59,40 +59,40 @@ impl Sweep {
             leaves: Vec::new(),
             pages: VecDeque::new(),
             reading: Vec::new(),
-            needed: Bitmap::new(end + 1),
+            referenced: Bitmap::new(end + 1),
             index_pages: 0,
-            pages_in_all: 0,
+            pages_total: 0,
         }
     }
 
-    fn need(&mut self, map: &Bitmap, place: u64) -> Result<(), Unsure> {
-        if !map.get(place) || self.needed.set(place, true) {
-            return Err(Unsure);
+    fn mark_referenced(&mut self, map: &Bitmap, place: u64) -> Result<(), SweepError> {
+        if !map.get(place) || self.referenced.set(place, true) {
+            return Err(SweepError);
         }
         Ok(())
     }
 
-    fn entries(&mut self, map: &Bitmap, page: &Merged, may_share: bool) -> Result<(), Unsure> {
+    fn entries(&mut self, map: &Bitmap, page: &MergedPage, may_share: bool) -> Result<(), SweepError> {
         let mut places = page.places();
         places.try_for_each(|place| {
-            if may_share && self.needed.get(place) {
+            if may_share && self.referenced.get(place) {
                 Ok(())
             } else {
-                self.need(map, place)
+                self.mark_referenced(map, place)
             }
         })
     }
 
-    fn chunk(&mut self, loaded: &Loaded, key: &ChunkKey, chunk: &Chunk) -> Result<(), Unsure> {
+    fn chunk(&mut self, loaded: &ReplayState, key: &ChunkKey, chunk: &Chunk) -> Result<(), SweepError> {
         let map = loaded.map.marked();
         let may_share = loaded.index.may_share(key.group);
         let mut homes = BTreeSet::new();
         for (number, page) in chunk.pages.iter() {
             let (home, resident) = match page {
                 Page::Uniform(_) => continue,
-                Page::Broken => return Err(Unsure),
+                Page::Lost => return Err(SweepError),
                 Page::OnDisk(home) => (Some(*home), None),
-                Page::Resident(page) => (page.home, Some(page)),
+                Page::Resident(page) => (page.pointer, Some(page)),
             };
             let block = home.filter(|home| homes.insert(home.place));
             self.index_pages += u64::from(block.is_some());
@@ -100,39 +100,39 @@ impl Sweep {
                 continue;
             }
             if let Some(home) = block {
-                self.need(map, home.place)?;
+                self.mark_referenced(map, home.place)?;
             }
             match (resident, home) {
                 (Some(page), _) => self.entries(map, &chunk.buffer.merged(number, page), may_share)?,
                 (None, home) => self
                     .pages
-                    .extend(home.map(|home| (home, may_share, number, chunk.buffer.only(number)))),
+                    .extend(home.map(|home| (home, may_share, number, chunk.buffer.clone_page(number)))),
             }
         }
         Ok(())
     }
 
     /// Processes the `results` of the leaf or page reads in flight.
-    fn take(&mut self, loaded: &Loaded, results: Vec<BlockRead>) -> Result<(), Unsure> {
+    fn handle_results(&mut self, loaded: &ReplayState, results: Vec<BlockRead>) -> Result<(), SweepError> {
         let mut results = results.into_iter();
         for (key, home) in std::mem::take(&mut self.leaves) {
-            let block = results.next().and_then(Result::ok).ok_or(Unsure)?;
+            let block = results.next().and_then(Result::ok).ok_or(SweepError)?;
             let range = (key, loaded.index.leaf_end(key));
-            let chunks = decode_leaf(&block, home, range, self.end).ok_or(Unsure)?;
+            let chunks = decode_leaf(&block, home, range, self.end).ok_or(SweepError)?;
             chunks
                 .iter()
                 .try_for_each(|(key, chunk)| self.chunk(loaded, key, chunk))?;
         }
         for (home, may_share, number, changes) in std::mem::take(&mut self.reading) {
-            let block = results.next().and_then(Result::ok).ok_or(Unsure)?;
-            let page = Resident::decode(&block, home, number, self.end).ok_or(Unsure)?;
+            let block = results.next().and_then(Result::ok).ok_or(SweepError)?;
+            let page = ResidentPage::decode(&block, home, number, self.end).ok_or(SweepError)?;
             self.entries(loaded.map.marked(), &changes.merged(number, &page), may_share)?;
         }
         Ok(())
     }
 
     /// Returns the device blocks to read next, or `None` when the scan is complete.
-    fn wanted(&mut self, loaded: &Loaded) -> Result<Option<Vec<u64>>, Unsure> {
+    fn next_reads(&mut self, loaded: &ReplayState) -> Result<Option<Vec<u64>>, SweepError> {
         loop {
             if !self.pages.is_empty() {
                 let count = self.pages.len().min(SWEEP_PAGES);
@@ -145,11 +145,11 @@ impl Sweep {
                     return Ok(None);
                 }
                 self.pass = Pass::All;
-                self.pages_in_all = std::mem::take(&mut self.index_pages);
+                self.pages_total = std::mem::take(&mut self.index_pages);
                 self.next = Some(ChunkKey::MIN);
                 continue;
             };
-            self.look_at_leaves(loaded, from)?;
+            self.scan_leaves(loaded, from)?;
             if !self.leaves.is_empty() {
                 return Ok(Some(self.leaves.iter().map(|(_, home)| home.place).collect()));
             }
@@ -158,11 +158,11 @@ impl Sweep {
 
     /// Examines the next leaves, starting at `from`: processes those in memory immediately, and queues the others for
     /// reading.
-    fn look_at_leaves(&mut self, loaded: &Loaded, from: ChunkKey) -> Result<(), Unsure> {
+    fn scan_leaves(&mut self, loaded: &ReplayState, from: ChunkKey) -> Result<(), SweepError> {
         let mut leaves = loaded.index.leaves().range((Bound::Included(from), Bound::Unbounded));
         for (key, leaf) in leaves.by_ref().take(SWEEP_LEAVES) {
             match leaf.state {
-                LeafState::Broken => return Err(Unsure),
+                LeafState::Lost => return Err(SweepError),
                 LeafState::OnDisk(home) => self.leaves.push((*key, home)),
                 LeafState::Loaded => {
                     let mut chunks = loaded.index.chunks_in(*key);
@@ -179,12 +179,12 @@ impl Sweep {
 impl Recovery {
     /// Continues after log replay: starts the sweep for leaked blocks if there may be any, and otherwise finishes
     /// recovery.
-    pub(super) fn replayed(&mut self, discarded: bool) -> Option<Outcome> {
+    pub(super) fn finish_replay(&mut self, discarded: bool) -> Option<Outcome> {
         // Load the map pages of the runs in which the log continues, and the last used page, which shows how much of a
         // file is in use.
         let map = &self.loaded.map;
         let ahead = self.loaded.place.ahead;
-        let used = map.used().rev().take(if self.is_a_look { usize::MAX } else { 1 });
+        let used = map.used().rev().take(if self.is_inspection { usize::MAX } else { 1 });
         let log = [ahead.next, ahead.next_run].map(|place| map.page_of(place));
         let pages = used.map(|(page, ..)| page).chain(log).collect();
         self.loaded.page_in_unstored(pages);
@@ -192,36 +192,36 @@ impl Recovery {
         let map = &self.loaded.map;
         let is_small = self.loaded.index_blocks + index.leaves().len() as u64 <= SWEEP_INDEX_BLOCKS_MAX
             && map.used().all(|(page, ..)| map.resident().contains(&page));
-        let lost = index.leaves().values().any(|leaf| leaf.state == LeafState::Broken);
-        if self.is_a_look || !is_small || !index.has_orphans() || lost {
+        let lost = index.leaves().values().any(|leaf| leaf.state == LeafState::Lost);
+        if self.is_inspection || !is_small || !index.has_orphans() || lost {
             return Some(self.finish(discarded, None));
         }
-        self.sweep_on(Box::new(Sweep::new(discarded, self.end())), Vec::new())
+        self.continue_sweep(Box::new(Sweep::new(discarded, self.end())), Vec::new())
     }
 
-    pub(super) fn sweep_on(&mut self, mut sweep: Box<Sweep>, results: Vec<BlockRead>) -> Option<Outcome> {
+    pub(super) fn continue_sweep(&mut self, mut sweep: Box<Sweep>, results: Vec<BlockRead>) -> Option<Outcome> {
         self.progress.index_pages += sweep.reading.len() as u64;
-        let taken = sweep.take(&self.loaded, results);
-        match taken.and_then(|()| sweep.wanted(&self.loaded)) {
+        let taken = sweep.handle_results(&self.loaded, results);
+        match taken.and_then(|()| sweep.next_reads(&self.loaded)) {
             Ok(Some(places)) => {
-                self.progress.index_pages_in_all = sweep.pages_in_all;
+                self.progress.index_pages_total = sweep.pages_total;
                 self.phase = Phase::Sweep(sweep);
                 self.read(places);
                 None
             }
             Ok(None) => {
-                let orphans = self.loaded.forget_orphans(&sweep);
+                let orphans = self.loaded.unmark_orphans(&sweep);
                 Some(self.finish(sweep.discarded, Some(orphans)))
             }
-            Err(Unsure) => Some(self.finish(sweep.discarded, None)),
+            Err(SweepError) => Some(self.finish(sweep.discarded, None)),
         }
     }
 }
 
-impl Loaded {
+impl ReplayState {
     /// Unmarks the blocks in the free-space map that `sweep` found unreferenced, and returns them.
-    fn forget_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u64> {
-        let orphans = self.map.marked().ones().filter(|place| !sweep.needed.get(*place));
+    fn unmark_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u64> {
+        let orphans = self.map.marked().ones().filter(|place| !sweep.referenced.get(*place));
         let mut orphans: BTreeSet<u64> = orphans.take(SWEEP_BLOCKS_MAX + 1).collect();
         // Blocks beyond the limit are left for the next recovery.
         let are_left = orphans.len() > SWEEP_BLOCKS_MAX;

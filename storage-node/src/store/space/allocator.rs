@@ -1,7 +1,7 @@
 //! The in-memory block allocator. It prefers long runs of free blocks, searching from where it found the last one.
 //!
 //! It allocates only from free-space map pages that are in memory; their free blocks are said to be *at hand*. For the
-//! other pages it keeps a summary (`away.rs`), and `paging.rs` loads them ahead of need.
+//! other pages it keeps a summary (`non_resident.rs`), and `paging.rs` loads them ahead of need.
 //!
 //! When long runs become scarce they are *spared*: small writes and metadata fill the short runs, so that long writes
 //! still find long ones. This is not done earlier, because a batch placed in short runs needs a separate write for
@@ -15,14 +15,14 @@ use std::ops::Range;
 
 use crate::store::format::record::Extent;
 use crate::store::limits::{LONG_RUN_PART, SPARED_DEVICE_PART, SPARED_FREE_PART};
-use crate::store::space::away::{Away, Summary};
-use crate::store::space::bitmap::{Bitmap, Edit, Words, ones};
-use crate::store::space::longest::Longest;
+use crate::store::space::bitmap::{Bitmap, Edit, PageBits, ones};
+use crate::store::space::longest_runs::LongestRuns;
 use crate::store::space::map::MapPage;
+use crate::store::space::non_resident::{NonResidentPages, PageSummary};
 
 /// Kind of free runs that an allocation may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Runs {
+pub(crate) enum RunKind {
     Any,
     /// Only runs in regions that have no long run, so that long runs are preserved.
     Short,
@@ -47,20 +47,20 @@ impl Region {
 #[derive(Clone, Debug)]
 pub(crate) struct Allocator {
     /// Bitmap of allocated blocks. All blocks of a map page that is not in memory read as allocated.
-    taken: Bitmap,
-    away: Away,
+    allocated: Bitmap,
+    non_resident: NonResidentPages,
     page_blocks: u64,
     /// Length of the longest free run in each region. Zero for regions closed by compaction.
-    longest: Longest,
+    longest: LongestRuns,
     /// Regions whose entry in `longest` is out of date, without duplicates.
     stale: Vec<Region>,
     is_stale: Bitmap,
     space: Range<u64>,
     free: u64,
     /// Number of blocks that can be allocated immediately: free, before `end`, and on a map page in memory.
-    at_hand: u64,
+    available: u64,
     /// Total number of blocks allocated so far, including those freed since.
-    given_out: u64,
+    total_allocated: u64,
     hint: u64,
     /// End of the area that has been written before. The allocator prefers blocks below it, which are faster to write
     /// in a file.
@@ -74,9 +74,9 @@ pub(crate) struct Allocator {
     /// Bitmap of the regions that are closed to allocation while compaction clears them.
     closed: Bitmap,
     closed_count: u64,
-    /// Number of the `at_hand` free blocks that lie in closed regions.
+    /// Number of the `available` free blocks that lie in closed regions.
     closed_free: u64,
-    /// Block at which `take_hole` starts its next search.
+    /// Block at which `allocate_hole` starts its next search.
     hole_hint: u64,
 }
 
@@ -94,15 +94,15 @@ impl Allocator {
         let regions = space.end.div_ceil(region_blocks);
         let pages = space.end.div_ceil(page_blocks);
         let mut allocator = Allocator {
-            taken: Bitmap::paged(space.end, page_blocks),
-            away: Away::new(pages as usize),
+            allocated: Bitmap::paged(space.end, page_blocks),
+            non_resident: NonResidentPages::new(pages as usize),
             page_blocks,
-            longest: Longest::new(regions as u32, region_blocks.div_ceil(LONG_RUN_PART) as u16),
+            longest: LongestRuns::new(regions as u32, region_blocks.div_ceil(LONG_RUN_PART) as u16),
             stale: Vec::new(),
             is_stale: Bitmap::new(regions),
             free: 0,
-            at_hand: 0,
-            given_out: 0,
+            available: 0,
+            total_allocated: 0,
             hint: space.start,
             frontier: space.end,
             end: space.end,
@@ -119,7 +119,7 @@ impl Allocator {
             let (_, marked, long) = used.next_if(|used| used.0 == page).unwrap_or((page, 0, u16::MAX));
             let blocks = allocator.page(page);
             let free = ((blocks.end - blocks.start) as u16).saturating_sub(marked);
-            allocator.away.set(page, Summary { free, long }, true);
+            allocator.non_resident.set(page, PageSummary { free, long }, true);
             allocator.free += u64::from(free);
         }
         allocator
@@ -143,26 +143,26 @@ impl Allocator {
 
     /// Returns a bitmap of the blocks of the non-resident `page` that are allocated but not marked in the free-space
     /// map, such as log blocks.
-    pub(super) fn busy(&self, page: MapPage) -> Words {
-        let mut words = self.taken.clear_page(page.0);
-        self.away.fill_busy(page, &mut words);
-        words
+    pub(super) fn busy(&self, page: MapPage) -> PageBits {
+        let mut bits = self.allocated.clear_page(page.0);
+        self.non_resident.fill_busy(page, &mut bits);
+        bits
     }
 
     /// Makes map page `page` available for allocation, given its `marked` bitmap. The exact bits replace the page's
     /// summary.
     pub(super) fn page_in(&mut self, page: MapPage, marked: &[u64]) {
-        let mut words = self.busy(page);
-        words.iter_mut().zip(marked).for_each(|(word, marked)| *word |= marked);
-        let old = self.taken.put_page(page.0, Some(words));
+        let mut bits = self.busy(page);
+        bits.iter_mut().zip(marked).for_each(|(word, marked)| *word |= marked);
+        let old = self.allocated.put_page(page.0, Some(bits));
         assert!(old.is_none(), "{page:?} is in memory already");
-        let [said, free] = [self.away.get(page), self.summary(page)].map(|summary| u64::from(summary.free));
-        self.away.forget(page);
+        let [said, free] = [self.non_resident.get(page), self.summary(page)].map(|summary| u64::from(summary.free));
+        self.non_resident.remove(page);
         self.free = self.free + free - said;
         if self.page(page).start >= self.end {
             self.beyond = self.beyond + free - said;
         } else {
-            self.at_hand += free;
+            self.available += free;
         }
         self.closed_free += self.closed_free_of(page);
         self.regions_of(page).for_each(|region| self.touch(region));
@@ -171,13 +171,13 @@ impl Allocator {
 
     /// Replaces the bitmap of the evicted map page `page` with a summary. `marked` is its bitmap in the free-space map.
     pub(super) fn page_out(&mut self, page: MapPage, marked: &[u64]) {
-        assert!(self.may_leave(page), "what is given out ends in {page:?}");
+        assert!(self.can_evict(page), "what is given out ends in {page:?}");
         let summary = self.summary(page);
-        self.at_hand -= u64::from(summary.free);
+        self.available -= u64::from(summary.free);
         self.closed_free -= self.closed_free_of(page);
-        let mut busy = self.taken.put_page(page.0, None).expect("it is in memory");
+        let mut busy = self.allocated.put_page(page.0, None).expect("it is in memory");
         busy.iter_mut().zip(marked).for_each(|(word, marked)| *word &= !marked);
-        ones(&busy).for_each(|bit| self.away.edit(page, Edit::new(bit, true)));
+        ones(&busy).for_each(|bit| self.non_resident.edit(page, Edit::new(bit, true)));
         self.set_summary(page, summary);
         self.regions_of(page).for_each(|region| self.touch(region));
         self.refresh();
@@ -185,18 +185,18 @@ impl Allocator {
 
     /// Whether `page` may be evicted: it must lie entirely before the allocation limit, because a summary does not
     /// record where its free blocks are.
-    pub(super) fn may_leave(&self, page: MapPage) -> bool {
+    pub(super) fn can_evict(&self, page: MapPage) -> bool {
         self.page(page).end <= self.end
     }
 
     /// Returns the free block counts of map page `page`, whether or not it is in memory.
-    pub(super) fn summary(&self, page: MapPage) -> Summary {
-        if self.taken.page(page.0).is_none() {
-            return self.away.get(page);
+    pub(super) fn summary(&self, page: MapPage) -> PageSummary {
+        if self.allocated.page(page.0).is_none() {
+            return self.non_resident.get(page);
         }
-        let longest = |region| self.taken.longest_clear(&self.region(region)) as u16;
-        Summary {
-            free: self.taken.count_clear(&self.page(page)) as u16,
+        let longest = |region| self.allocated.longest_clear(&self.region(region)) as u16;
+        PageSummary {
+            free: self.allocated.count_clear(&self.page(page)) as u16,
             long: (self.regions_of(page).map(longest))
                 .map(|run| self.longest.long_part(run))
                 .sum(),
@@ -205,74 +205,76 @@ impl Allocator {
 
     /// Stores the `summary` of a non-resident map page. A page that contains a closed region is not offered for
     /// loading.
-    fn set_summary(&mut self, page: MapPage, summary: Summary) {
+    fn set_summary(&mut self, page: MapPage, summary: PageSummary) {
         let is_closed = self.closed_count > 0 && self.regions_of(page).any(|region| self.closed.get(region.0.into()));
-        self.away.set(page, summary, !is_closed);
+        self.non_resident.set(page, summary, !is_closed);
     }
 
     fn closed_free_of(&self, page: MapPage) -> u64 {
         let closed = self.regions_of(page).filter(|region| self.closed.get(region.0.into()));
-        closed.map(|region| u64::from(self.region_at_hand(region))).sum()
+        closed.map(|region| u64::from(self.region_available(region))).sum()
     }
 
     /// Chooses the best map page to load for allocations of kind `runs`. The page is not chosen again until its summary
     /// changes.
-    pub(super) fn choose_page(&mut self, runs: Runs) -> Option<(MapPage, Summary)> {
-        let page = self.away.best(MapPage(self.page_of(self.end - 1).0 + 1), runs)?;
-        let summary = self.away.get(page);
-        self.away.set(page, summary, false);
+    pub(super) fn choose_page(&mut self, runs: RunKind) -> Option<(MapPage, PageSummary)> {
+        let page = self
+            .non_resident
+            .best(MapPage(self.page_of(self.end - 1).0 + 1), runs)?;
+        let summary = self.non_resident.get(page);
+        self.non_resident.set(page, summary, false);
         Some((page, summary))
     }
 
     /// Notes that the allocated `block` was marked or unmarked in the free-space map. Matters only if its page is not
     /// in memory.
     pub(super) fn note_marked(&mut self, block: u64, is_marked: bool) {
-        if !self.taken.has(block) {
+        if !self.allocated.has(block) {
             let edit = Edit::new(block % self.page_blocks, !is_marked);
-            self.away.edit(self.page_of(block), edit);
+            self.non_resident.edit(self.page_of(block), edit);
         }
     }
 
     /// Returns the number of free blocks that can be allocated without loading a map page.
-    pub(super) fn at_hand(&self) -> u64 {
-        self.at_hand
+    pub(super) fn available(&self) -> u64 {
+        self.available
     }
 
     /// Returns the number of free blocks outside closed regions that can be allocated without loading a map page.
-    pub(crate) fn open_at_hand(&self) -> u64 {
-        self.at_hand - self.closed_free
+    pub(crate) fn open_available(&self) -> u64 {
+        self.available - self.closed_free
     }
 
     /// Returns the number of blocks in long free runs on resident map pages, as of the last `refresh`.
-    pub(crate) fn long_at_hand(&self) -> u64 {
+    pub(crate) fn long_available(&self) -> u64 {
         self.longest.long_blocks()
     }
 
-    pub(super) fn given_out(&self) -> u64 {
-        self.given_out
+    pub(super) fn total_allocated(&self) -> u64 {
+        self.total_allocated
     }
 
     /// Returns the approximate number of blocks in long free runs on the entire device, as of the last `refresh`.
     pub(crate) fn long_blocks(&self) -> u64 {
-        self.longest.long_blocks() + self.away.long_blocks()
+        self.longest.long_blocks() + self.non_resident.long_blocks()
     }
 
     /// Returns the number of blocks in long free runs that are reserved for long writes.
-    pub(crate) fn spared_max(&self) -> u64 {
+    pub(crate) fn long_reserve(&self) -> u64 {
         (self.free / SPARED_FREE_PART).min(self.space.end / SPARED_DEVICE_PART)
     }
 
     /// Returns the kind of runs that small writes and metadata should use: only short ones while long runs are scarce.
-    pub(crate) fn runs_for_small(&self) -> Runs {
+    pub(crate) fn runs_for_small(&self) -> RunKind {
         match self.long_blocks() {
-            long if (1..=self.spared_max()).contains(&long) => Runs::Short,
-            _ => Runs::Any,
+            long if (1..=self.long_reserve()).contains(&long) => RunKind::Short,
+            _ => RunKind::Any,
         }
     }
 
     /// Returns the allocator's memory use in bytes, excluding the bitmaps of resident pages.
     pub(super) fn memory(&self) -> usize {
-        self.away.memory()
+        self.non_resident.memory()
     }
 
     pub(crate) fn free(&self) -> u64 {
@@ -303,16 +305,16 @@ impl Allocator {
         for page in (self.page_of(between.start).0..=self.page_of(between.end - 1).0).map(MapPage) {
             let blocks = self.page(page);
             let part = blocks.start.max(between.start)..blocks.end.min(between.end);
-            if self.taken.has(part.start) {
-                at_hand += u64::from(self.taken.count_clear(&part));
+            if self.allocated.has(part.start) {
+                at_hand += u64::from(self.allocated.count_clear(&part));
             } else {
                 assert_eq!(part, blocks, "the page in which it ends is in memory");
-                away += u64::from(self.away.get(page).free);
+                away += u64::from(self.non_resident.get(page).free);
             }
         }
-        (self.beyond, self.at_hand) = match end < old {
-            true => (self.beyond + at_hand + away, self.at_hand - at_hand),
-            false => (self.beyond - at_hand - away, self.at_hand + at_hand),
+        (self.beyond, self.available) = match end < old {
+            true => (self.beyond + at_hand + away, self.available - at_hand),
+            false => (self.beyond - at_hand - away, self.available + at_hand),
         };
         // Only the regions that contain the old or new limit can have a different longest run.
         for end in [old, end] {
@@ -341,17 +343,17 @@ impl Allocator {
     /// memory, both are estimated from the page's average.
     pub(crate) fn region_free(&self, region: Region) -> (u32, bool) {
         let blocks = self.region(region);
-        if self.taken.has(blocks.start.min(self.space.end - 1)) {
-            let longest = self.taken.longest_clear(&blocks) as u16;
-            return (self.region_at_hand(region), self.longest.long_part(longest) > 0);
+        if self.allocated.has(blocks.start.min(self.space.end - 1)) {
+            let longest = self.allocated.longest_clear(&blocks) as u16;
+            return (self.region_available(region), self.longest.long_part(longest) > 0);
         }
-        let page = self.away.get(self.page_of(blocks.start));
+        let page = self.non_resident.get(self.page_of(blocks.start));
         let free = u64::from(page.free) * self.region_blocks / self.page_blocks;
         (free as u32, page.long > page.free / 2)
     }
 
-    fn region_at_hand(&self, region: Region) -> u32 {
-        self.taken.count_clear(&self.region(region))
+    fn region_available(&self, region: Region) -> u32 {
+        self.allocated.count_clear(&self.region(region))
     }
 
     /// Whether `region` can be closed for compaction: it must lie entirely before the allocation limit.
@@ -361,7 +363,7 @@ impl Allocator {
 
     /// Closes `region` to allocation, so that compaction can clear it. Panics if it is already closed.
     pub(crate) fn close(&mut self, region: Region) {
-        self.closed_free += u64::from(self.region_at_hand(region));
+        self.closed_free += u64::from(self.region_available(region));
         assert!(!self.closed.set(region.0.into(), true), "{region:?} is closed already");
         self.closed_count += 1;
         self.note_closed(region, true);
@@ -383,9 +385,9 @@ impl Allocator {
 
     fn note_closed(&mut self, region: Region, is_closed: bool) {
         let page = self.page_of(u64::from(region.0) * self.region_blocks);
-        match self.taken.page(page.0) {
+        match self.allocated.page(page.0) {
             Some(_) => self.touch(region),
-            None => self.away.set(page, self.away.get(page), !is_closed),
+            None => self.non_resident.set(page, self.non_resident.get(page), !is_closed),
         }
     }
 
@@ -405,25 +407,25 @@ impl Allocator {
     /// Finds the first free run that starts in `range`, without allocating it. The run has at most `want` blocks, and
     /// may extend past `range` up to the allocation limit.
     pub(crate) fn first_free(&self, range: Range<u64>, want: u32) -> Option<Extent> {
-        let place = self.taken.find(range.start, range.end, false)?;
+        let place = self.allocated.find(range.start, range.end, false)?;
         let count = self.free_from(place, self.end.min(place + u64::from(want)));
         Some(Extent { place, count })
     }
 
-    pub(crate) fn taken_in_memory(&self) -> impl Iterator<Item = u64> {
-        self.taken.ones()
+    pub(crate) fn allocated_in_memory(&self) -> impl Iterator<Item = u64> {
+        self.allocated.ones()
     }
 
     /// Whether `block` is allocated. Also `true` if its map page is not in memory.
-    pub(crate) fn is_taken(&self, block: u64) -> bool {
-        self.taken.get(block)
+    pub(crate) fn is_allocated(&self, block: u64) -> bool {
+        self.allocated.get(block)
     }
 
     /// Allocates the specific `block`, and returns whether it was free. If its map page is not in memory, the caller
     /// must know that it is free.
-    pub(crate) fn take(&mut self, block: u64) -> bool {
-        let was_free = match self.taken.has(block) {
-            true => !self.taken.set(block, true),
+    pub(crate) fn allocate(&mut self, block: u64) -> bool {
+        let was_free = match self.allocated.has(block) {
+            true => !self.allocated.set(block, true),
             false => true,
         };
         if was_free {
@@ -435,8 +437,8 @@ impl Allocator {
     /// Frees `block`. Panics if it is known to be free already, which indicates a double free.
     pub(crate) fn release(&mut self, block: u64) {
         assert!(self.space.contains(&block), "block {block} is not in the space");
-        if self.taken.has(block) {
-            assert!(self.taken.set(block, false), "block {block} was freed twice");
+        if self.allocated.has(block) {
+            assert!(self.allocated.set(block, false), "block {block} was freed twice");
         }
         self.count(block, 1);
     }
@@ -444,18 +446,18 @@ impl Allocator {
     /// Updates the counters after `block` was freed (`change` is 1) or allocated (`change` is -1).
     fn count(&mut self, block: u64, mut change: i64) {
         let add = |count: u64, change| count.checked_add_signed(change).expect("what is taken was counted");
-        if self.taken.has(block) {
+        if self.allocated.has(block) {
             let at_hand = change * i64::from(block < self.end);
-            self.at_hand = add(self.at_hand, at_hand);
+            self.available = add(self.available, at_hand);
             self.closed_free = add(self.closed_free, change * i64::from(self.is_closed(block)));
             self.touch(self.region_of(block));
         } else {
             let page = self.page_of(block);
             let page_blocks = self.page_blocks;
-            self.away.edit(page, Edit::new(block % page_blocks, change < 0));
-            let old = self.away.get(page);
+            self.non_resident.edit(page, Edit::new(block % page_blocks, change < 0));
+            let old = self.non_resident.get(page);
             let free = (old.free.saturating_add_signed(change as i16)).min(page_blocks as u16);
-            self.set_summary(page, Summary { free, ..old });
+            self.set_summary(page, PageSummary { free, ..old });
             change = i64::from(free) - i64::from(old.free);
         }
         self.free = add(self.free, change);
@@ -464,23 +466,25 @@ impl Allocator {
 
     /// Allocates a run of `want` blocks, or else one of the longest available. Uses the runs reserved for long writes,
     /// and reopens closed regions, only as a last resort. Returns `None` if no resident map page has a free block.
-    pub(crate) fn take_run(&mut self, want: u32) -> Option<Extent> {
+    pub(crate) fn allocate_run(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
-        let spares = self.runs_for_small() == Runs::Short;
-        let run = spares.then(|| self.take_open_run(want, Runs::Short)).flatten();
-        let run = run.or_else(|| self.take_open_run(want, Runs::Any));
+        let spares = self.runs_for_small() == RunKind::Short;
+        let run = spares.then(|| self.allocate_open_run(want, RunKind::Short)).flatten();
+        let run = run.or_else(|| self.allocate_open_run(want, RunKind::Any));
         if run.is_some() || self.closed_count == 0 {
             return run;
         }
         self.open_all();
-        self.take_open_run(want, Runs::Any)
+        self.allocate_open_run(want, RunKind::Any)
     }
 
     /// Allocates up to `want` contiguous blocks from the next free gap, however small, wrapping around the device.
     /// Skips closed regions, and avoids regions with long runs while there are others.
-    pub(crate) fn take_hole(&mut self, want: u32) -> Option<Extent> {
+    pub(crate) fn allocate_hole(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
-        let hole = self.find_hole(Runs::Short).or_else(|| self.find_hole(Runs::Any))?;
+        let hole = self
+            .find_hole(RunKind::Short)
+            .or_else(|| self.find_hole(RunKind::Any))?;
         let end = (hole + u64::from(want)).min(self.region(self.region_of(hole)).end);
         let place = hole;
         let count = self.free_from(hole, end);
@@ -493,20 +497,20 @@ impl Allocator {
         Some(run)
     }
 
-    fn find_hole(&self, runs: Runs) -> Option<u64> {
+    fn find_hole(&self, runs: RunKind) -> Option<u64> {
         let hint = self.hole_hint.clamp(self.space.start, self.end - 1);
         let from = self.region_of(hint);
         let end = self.region_of(self.end - 1).next();
-        let here = self.taken.find(hint, self.region(from).end, false);
+        let here = self.allocated.find(hint, self.region(from).end, false);
         here.filter(|_| self.longest.get(from, runs) > 0).or_else(|| {
             let region = self.longest.first(from.next(), end, 1, runs);
             let within = self.region(region.or_else(|| self.longest.first(Region(0), from.next(), 1, runs))?);
-            self.taken.find(within.start, within.end, false)
+            self.allocated.find(within.start, within.end, false)
         })
     }
 
     /// Allocates a run of `want` blocks outside closed regions, or else one of the longest available.
-    pub(crate) fn take_open_run(&mut self, want: u32, runs: Runs) -> Option<Extent> {
+    pub(crate) fn allocate_open_run(&mut self, want: u32, runs: RunKind) -> Option<Extent> {
         self.refresh();
         let start = self.space.start;
         let end = self.end;
@@ -540,11 +544,11 @@ impl Allocator {
             "{run:?} is not to be given out: that ends at {}",
             self.end
         );
-        self.taken.take(run.place, run.count);
+        self.allocated.set_range(run.place, run.count);
         let count = u64::from(run.count);
         self.free -= count;
-        self.at_hand -= count;
-        self.given_out += count;
+        self.available -= count;
+        self.total_allocated += count;
         self.hint = end;
         let first = self.region_of(run.place);
         let last = self.region_of(end.max(1) - 1);
@@ -553,7 +557,7 @@ impl Allocator {
 
     /// Returns the number of consecutive free blocks starting at `from`, stopping at `end` or at a region without runs
     /// of kind `runs`.
-    fn open_from(&self, from: u64, end: u64, runs: Runs) -> u32 {
+    fn open_from(&self, from: u64, end: u64, runs: RunKind) -> u32 {
         let end = from + u64::from(self.free_from(from, end));
         let mut regions = self.region_of(from).until(self.region_of(end.max(1) - 1).next());
         let other = regions.find(|region| self.longest.get(*region, runs) == 0);
@@ -565,7 +569,7 @@ impl Allocator {
         if from >= end {
             return 0;
         }
-        (self.taken.find(from, end, true).unwrap_or(end) - from) as u32
+        (self.allocated.find(from, end, true).unwrap_or(end) - from) as u32
     }
 
     /// Panics if free blocks are miscounted.
@@ -576,14 +580,14 @@ impl Allocator {
         let mut closed_free = 0;
         for page in (0..=self.page_of(self.space.end - 1).0).map(MapPage) {
             let blocks = self.page(page);
-            let away = u64::from(self.away.get(page).free);
-            if !self.taken.has(blocks.start) {
+            let away = u64::from(self.non_resident.get(page).free);
+            if !self.allocated.has(blocks.start) {
                 free += away;
                 beyond += if blocks.start >= self.end { away } else { 0 };
                 continue;
             }
             let end = self.end.clamp(blocks.start, blocks.end);
-            let [before, after] = [blocks.start..end, end..blocks.end].map(|part| self.taken.count_clear(&part));
+            let [before, after] = [blocks.start..end, end..blocks.end].map(|part| self.allocated.count_clear(&part));
             free += u64::from(before + after) + away;
             at_hand += u64::from(before);
             beyond += u64::from(after);
@@ -591,7 +595,7 @@ impl Allocator {
         }
         assert_eq!(
             (free, at_hand, beyond, closed_free),
-            (self.free, self.at_hand, self.beyond, self.closed_free),
+            (self.free, self.available, self.beyond, self.closed_free),
             "free blocks, those at hand, those that are not given out, and those of closed regions"
         );
         assert_eq!(self.closed.ones().count() as u64, self.closed_count, "closed regions");
@@ -609,7 +613,7 @@ impl Allocator {
             self.is_stale.set(region.0.into(), false);
             let longest = match self.closed.get(region.0.into()) {
                 true => 0,
-                false => self.taken.longest_clear(&self.region(region)),
+                false => self.allocated.longest_clear(&self.region(region)),
             };
             self.longest.set(region, longest as u16);
         }
@@ -624,7 +628,7 @@ impl Allocator {
     }
 
     /// Finds a free run of `want` blocks in `range`, searching from the hint, or else one of the longest.
-    fn find_run(&self, range: Range<u64>, want: u32, runs: Runs) -> Option<Extent> {
+    fn find_run(&self, range: Range<u64>, want: u32, runs: RunKind) -> Option<Extent> {
         if range.is_empty() {
             return None;
         }
@@ -643,7 +647,7 @@ impl Allocator {
             .or((here.count > 0).then_some(here))
     }
 
-    fn find_in_regions(&self, range: Range<u64>, hint: u64, want: u32, runs: Runs) -> Option<Extent> {
+    fn find_in_regions(&self, range: Range<u64>, hint: u64, want: u32, runs: RunKind) -> Option<Extent> {
         let region = |block: u64| self.region_of(block);
         let first = region(range.start);
         let end = region(range.end - 1).next();
@@ -661,8 +665,8 @@ impl Allocator {
         let within = blocks.start.max(range.start)..blocks.end.min(range.end);
         let ahead = within.start.max(if found == from { hint } else { 0 })..within.end;
         let enough = u32::from(enough);
-        let start = self.taken.find_clear(&ahead, enough);
-        let start = start.or_else(|| self.taken.find_clear(&within, enough));
+        let start = self.allocated.find_clear(&ahead, enough);
+        let start = start.or_else(|| self.allocated.find_clear(&within, enough));
         let start = start.or_else(|| self.find_any(&range, runs))?;
         // The run may continue into the next region.
         let count = self.open_from(start, (start + u64::from(want)).min(range.end), runs);
@@ -671,13 +675,13 @@ impl Allocator {
     }
 
     /// Returns the first free block of `range` that lies in a region with runs of kind `runs`.
-    fn find_any(&self, range: &Range<u64>, runs: Runs) -> Option<u64> {
+    fn find_any(&self, range: &Range<u64>, runs: RunKind) -> Option<u64> {
         let mut from = self.region_of(range.start);
         let end = self.region_of(range.end - 1).next();
         loop {
             let region = self.longest.first(from, end, 1, runs)?;
             let blocks = self.region(region);
-            let found = (self.taken).find(blocks.start.max(range.start), blocks.end.min(range.end), false);
+            let found = (self.allocated).find(blocks.start.max(range.start), blocks.end.min(range.end), false);
             if found.is_some() {
                 return found;
             }
@@ -710,7 +714,7 @@ mod tests {
             let mut longest = 0;
             let mut run = 0;
             for block in allocator.region(region) {
-                run = if allocator.is_taken(block) { 0 } else { run + 1 };
+                run = if allocator.is_allocated(block) { 0 } else { run + 1 };
                 longest = longest.max(run);
             }
             longest
@@ -726,7 +730,7 @@ mod tests {
     fn a_fresh_device_is_given_out_in_order_and_in_full() {
         let mut allocator = allocator(10_000);
         let mut at = START;
-        while let Some(run) = allocator.take_run(2048) {
+        while let Some(run) = allocator.allocate_run(2048) {
             assert_eq!(run.place, at);
             at = run.end();
         }
@@ -744,7 +748,7 @@ mod tests {
                     let want = prng.between(1, 1500) as u32;
                     let most = longest(&allocator);
                     let free = allocator.free();
-                    let Some(run) = allocator.take_open_run(want, Runs::Any) else {
+                    let Some(run) = allocator.allocate_open_run(want, RunKind::Any) else {
                         assert_eq!(free, 0, "something is free");
                         continue;
                     };
@@ -769,16 +773,16 @@ mod tests {
     fn what_was_written_before_is_preferred_unless_it_is_much_shorter() {
         let mut allocator = allocator(8192);
         allocator.frontier = 2000;
-        assert_eq!(allocator.take_run(500).map(|run| run.place), Some(START));
+        assert_eq!(allocator.allocate_run(500).map(|run| run.place), Some(START));
         assert_eq!(
-            allocator.take_run(2000).map(|run| run.place),
+            allocator.allocate_run(2000).map(|run| run.place),
             Some(504),
             "most of the rest"
         );
-        let beyond = allocator.take_run(100).expect("there is space beyond");
+        let beyond = allocator.allocate_run(100).expect("there is space beyond");
         assert!(beyond.place >= allocator.frontier, "{beyond:?}");
         allocator.release(700);
-        assert_eq!(allocator.take_run(4), Some(Extent { place: 700, count: 1 }));
+        assert_eq!(allocator.allocate_run(4), Some(Extent { place: 700, count: 1 }));
     }
 
     #[test]
@@ -797,8 +801,8 @@ mod tests {
                         allocator.set_end(prng.between(START + 1, blocks));
                         continue;
                     }
-                    1 => allocator.take_hole(want),
-                    2..4 => allocator.take_run(want),
+                    1 => allocator.allocate_hole(want),
+                    2..4 => allocator.allocate_run(want),
                     _ => {
                         for _ in 0..prng.below(200).min(held.len() as u64) {
                             let at = prng.below(held.len() as u64) as usize;
@@ -845,13 +849,13 @@ mod tests {
                         None
                     }
                     2..4 => {
-                        let hole = allocator.take_hole(want);
+                        let hole = allocator.allocate_hole(want);
                         assert_eq!(hole.is_some(), open > 0);
                         hole.inspect(|run| assert!(run.places().all(|b| !allocator.is_closed(b))))
                     }
                     4..6 => {
                         let free = allocator.free();
-                        let run = allocator.take_run(want);
+                        let run = allocator.allocate_run(want);
                         assert_eq!(run.is_some(), free > 0);
                         let opened = closed > 0 && allocator.closed() == 0;
                         assert_eq!(opened, closed > 0 && open == 0, "seed {seed}");
@@ -876,7 +880,7 @@ mod tests {
     #[should_panic(expected = "freed twice")]
     fn a_block_is_given_back_once() {
         let mut allocator = allocator(1000);
-        let run = allocator.take_run(3).expect("all is free");
+        let run = allocator.allocate_run(3).expect("all is free");
         allocator.release(run.place);
         allocator.release(run.place);
     }

@@ -5,15 +5,15 @@ use std::ops::Range;
 use crate::store::limits::MAP_PAGE_BLOCKS;
 
 /// The bits of one bitmap page, 64 blocks per word, with the lowest block in the least significant bit.
-pub(crate) type Words = Box<[u64]>;
+pub(crate) type PageBits = Box<[u64]>;
 
 /// A paged bitmap with one bit per device block. A set bit means that the block is in use.
 #[derive(Clone, Debug)]
 pub(crate) struct Bitmap {
-    pages: Vec<Option<Words>>,
+    pages: Vec<Option<PageBits>>,
     /// Base-2 logarithm of the number of words per page. The last page may be shorter.
     shift: u32,
-    words: u64,
+    word_count: u64,
     /// Value returned for every word of a page that is not in memory.
     absent: u64,
 }
@@ -34,7 +34,7 @@ impl Bitmap {
         Bitmap {
             pages: vec![None; blocks.div_ceil(page_blocks) as usize],
             shift: (page_blocks / 64).ilog2(),
-            words: blocks.div_ceil(64),
+            word_count: blocks.div_ceil(64),
             absent: u64::MAX,
         }
     }
@@ -44,14 +44,14 @@ impl Bitmap {
     }
 
     /// Returns a zeroed buffer with the size of page `page`.
-    pub(crate) fn clear_page(&self, page: u32) -> Words {
+    pub(crate) fn clear_page(&self, page: u32) -> PageBits {
         let first = u64::from(page) << self.shift;
-        vec![0; (self.words - first).min(1 << self.shift) as usize].into()
+        vec![0; (self.word_count - first).min(1 << self.shift) as usize].into()
     }
 
-    /// Installs `words` as page `page`, or removes the page if `None`. Returns the previous content.
-    pub(crate) fn put_page(&mut self, page: u32, words: Option<Words>) -> Option<Words> {
-        std::mem::replace(&mut self.pages[page as usize], words)
+    /// Installs `word_count` as page `page`, or removes the page if `None`. Returns the previous content.
+    pub(crate) fn put_page(&mut self, page: u32, page_bits: Option<PageBits>) -> Option<PageBits> {
+        std::mem::replace(&mut self.pages[page as usize], page_bits)
     }
 
     /// Whether the bitmap page that contains `block` is in memory.
@@ -61,7 +61,9 @@ impl Bitmap {
 
     fn word(&self, word: u64) -> u64 {
         let page = self.pages[(word >> self.shift) as usize].as_ref();
-        page.map_or(self.absent, |words| words[(word & ((1 << self.shift) - 1)) as usize])
+        page.map_or(self.absent, |page_bits| {
+            page_bits[(word & ((1 << self.shift) - 1)) as usize]
+        })
     }
 
     fn word_mut(&mut self, word: u64) -> &mut u64 {
@@ -69,8 +71,8 @@ impl Bitmap {
         if self.pages[page].is_none() && self.absent == 0 {
             self.pages[page] = Some(self.clear_page(page as u32));
         }
-        let words = self.pages[page].as_mut().expect("a page that is changed is in memory");
-        &mut words[(word & ((1 << self.shift) - 1)) as usize]
+        let page_bits = self.pages[page].as_mut().expect("a page that is changed is in memory");
+        &mut page_bits[(word & ((1 << self.shift) - 1)) as usize]
     }
 
     pub(crate) fn get(&self, block: u64) -> bool {
@@ -85,12 +87,12 @@ impl Bitmap {
     /// Returns the blocks whose bits are set, in ascending order. Covers only pages in memory.
     pub(crate) fn ones(&self) -> impl Iterator<Item = u64> {
         let pages = (0u64..).zip(&self.pages);
-        let pages = pages.filter_map(|(page, words)| Some(((page << self.shift) * 64, words.as_ref()?)));
-        pages.flat_map(|(first, words)| ones(words).map(move |bit| first + bit))
+        let pages = pages.filter_map(|(page, page_bits)| Some(((page << self.shift) * 64, page_bits.as_ref()?)));
+        pages.flat_map(|(first, page_bits)| ones(page_bits).map(move |bit| first + bit))
     }
 
     /// Sets `count` bits starting at block `place`. Panics if any is already set.
-    pub(crate) fn take(&mut self, place: u64, count: u32) {
+    pub(crate) fn set_range(&mut self, place: u64, count: u32) {
         let mut at = place;
         let end = place + u64::from(count);
         while at < end {
@@ -122,8 +124,8 @@ impl Bitmap {
         if range.is_empty() {
             return 0;
         }
-        let words = range.start / 64..=(range.end - 1) / 64;
-        words.map(|word| self.clear_bits(word, range).count_ones()).sum()
+        let page_bits = range.start / 64..=(range.end - 1) / 64;
+        page_bits.map(|word| self.clear_bits(word, range).count_ones()).sum()
     }
 
     /// Returns the length of the longest run of clear bits in `range`.
@@ -219,27 +221,27 @@ impl Bitmap {
     }
 }
 
-/// Sets bit number `bit` of `words` to `value`, and returns its previous value.
-pub(crate) fn set_bit(words: &mut [u64], bit: u64, value: bool) -> bool {
-    let word = &mut words[bit as usize / 64];
+/// Sets bit number `bit` of `word_count` to `value`, and returns its previous value.
+pub(crate) fn set_bit(page_bits: &mut [u64], bit: u64, value: bool) -> bool {
+    let word = &mut page_bits[bit as usize / 64];
     let bit = 1 << (bit % 64);
     let old = *word & bit != 0;
     *word = if value { *word | bit } else { *word & !bit };
     old
 }
 
-/// Returns the positions of the set bits in `words`, in ascending order.
-pub(crate) fn ones(words: &[u64]) -> impl Iterator<Item = u64> {
-    (0u64..).zip(words).flat_map(|(word, bits)| {
+/// Returns the positions of the set bits in `word_count`, in ascending order.
+pub(crate) fn ones(page_bits: &[u64]) -> impl Iterator<Item = u64> {
+    (0u64..).zip(page_bits).flat_map(|(word, bits)| {
         let lower = |bits: &u64| Some(bits & (bits - 1)).filter(|bits| *bits != 0);
         let left = std::iter::successors(Some(*bits).filter(|bits| *bits != 0), lower);
         left.map(move |bits| word * 64 + u64::from(bits.trailing_zeros()))
     })
 }
 
-/// Returns the number of set bits in `words`.
-pub(crate) fn count_ones(words: &[u64]) -> u32 {
-    words.iter().map(|word| word.count_ones()).sum()
+/// Returns the number of set bits in `word_count`.
+pub(crate) fn count_ones(page_bits: &[u64]) -> u32 {
+    page_bits.iter().map(|word| word.count_ones()).sum()
 }
 
 /// A change to one bit of a free-space map page: the bit's position in the low 15 bits, and its new value in the top
@@ -261,8 +263,8 @@ impl Edit {
         self.0 >> 15 == 1
     }
 
-    pub(crate) fn apply(self, words: &mut [u64]) {
-        set_bit(words, self.bit(), self.value());
+    pub(crate) fn apply(self, page_bits: &mut [u64]) {
+        set_bit(page_bits, self.bit(), self.value());
     }
 }
 

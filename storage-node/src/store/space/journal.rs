@@ -12,23 +12,23 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 
-use crate::store::format::map_journal::{Base, EDIT_BYTES, HEAD_BYTES_MAX, Head, encode_entry};
+use crate::store::format::map_journal::{EDIT_BYTES, EntryHeader, HEAD_BYTES_MAX, PageBase, encode_entry};
 use crate::store::space::bitmap::Edit;
-use crate::store::space::map::MapHome;
+use crate::store::space::map::MapPointer;
 
 /// Reference to an on-disk block of the free-space map's journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct JournalBlock {
-    pub(crate) home: MapHome,
+    pub(crate) pointer: MapPointer,
     /// Cumulative number of map pages restated in the journal, as of the end of the checkpoint that wrote this block.
-    pub(crate) turn: u64,
+    pub(crate) rejournaled: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Journal {
     blocks: VecDeque<JournalBlock>,
     /// Locations of the journal blocks written by the checkpoint in progress.
-    placed: Vec<MapHome>,
+    placed: Vec<MapPointer>,
     /// Completed journal blocks of the checkpoint in progress that have no device location yet.
     full: VecDeque<Bytes>,
     filling: Vec<u8>,
@@ -48,23 +48,23 @@ impl Journal {
     }
 
     /// Returns the cumulative number of map pages restated in the journal, over all rounds.
-    pub(super) fn turn(&self) -> u64 {
-        self.blocks.back().map_or(0, |block| block.turn)
+    pub(super) fn rejournaled(&self) -> u64 {
+        self.blocks.back().map_or(0, |block| block.rejournaled)
     }
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Appends a journal block listed in the checkpoint being recovered. Returns `false` if its `turn` is out of order
+    /// Appends a journal block listed in the checkpoint being recovered. Returns `false` if its `rejournaled` is out of order
     /// or out of range.
     pub(crate) fn restore(&mut self, block: JournalBlock) -> bool {
-        let follows = (self.turn()..1 << 62).contains(&block.turn);
+        let follows = (self.rejournaled()..1 << 62).contains(&block.rejournaled);
         self.blocks.push_back(block);
         follows
     }
 
-    pub(super) fn add(&mut self, mut head: Head, mut edits: &[Edit]) {
+    pub(super) fn add(&mut self, mut head: EntryHeader, mut edits: &[Edit]) {
         loop {
             if self.filling.len() + HEAD_BYTES_MAX + EDIT_BYTES > BLOCK_BYTES {
                 self.end_block();
@@ -76,7 +76,7 @@ impl Journal {
             if later.is_empty() {
                 return;
             }
-            (head.base, edits) = (Base::Before, later);
+            (head.base, edits) = (PageBase::Previous, later);
         }
     }
 
@@ -93,23 +93,26 @@ impl Journal {
         self.full.pop_front()
     }
 
-    pub(crate) fn placed(&mut self, home: MapHome) {
+    pub(crate) fn placed(&mut self, home: MapPointer) {
         self.placed.push(home);
     }
 
-    /// Finishes a checkpoint whose journal blocks all have locations. `turn` is the cumulative number of pages
+    /// Finishes a checkpoint whose journal blocks all have locations. `rejournaled` is the cumulative number of pages
     /// restated, and `pages` the number in one round. Returns the locations of the old journal blocks that are now
     /// obsolete.
     pub(super) fn end_checkpoint(&mut self, turn: u64, pages: u64) -> Vec<u64> {
         assert!(self.full.is_empty() && self.filling.is_empty(), "all is placed");
-        let restated = self.blocks.partition_point(|block| block.turn + pages <= turn);
+        let restated = self.blocks.partition_point(|block| block.rejournaled + pages <= turn);
         let stale = self
             .blocks
             .drain(..restated)
-            .flat_map(|block| block.home.places)
+            .flat_map(|block| block.pointer.places)
             .collect();
         let placed = self.placed.drain(..);
-        self.blocks.extend(placed.map(|home| JournalBlock { home, turn }));
+        self.blocks.extend(placed.map(|home| JournalBlock {
+            pointer: home,
+            rejournaled: turn,
+        }));
         stale
     }
 }

@@ -18,10 +18,10 @@ use cairn_proto::codec::Reader;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
 
-use crate::store::format::map_journal::{Base, Head, decode_entry};
+use crate::store::format::map_journal::{EntryHeader, PageBase, decode_entry};
 use crate::store::format::superblock::SPACE_START;
 use crate::store::limits::{MAP_EDITS_PART, MAP_PAGE_BLOCKS};
-use crate::store::space::bitmap::{Bitmap, Edit, Words, count_ones, set_bit};
+use crate::store::space::bitmap::{Bitmap, Edit, PageBits, count_ones, set_bit};
 use crate::store::space::journal::Journal;
 
 /// Index of a page of the free-space map.
@@ -31,14 +31,14 @@ pub(crate) struct MapPage(pub(crate) u32);
 /// Locations of the two copies of a free-space map block, and their CRC. While it is unchanged, both checkpoints share
 /// the block, so a single copy would be a single point of failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct MapHome {
+pub(crate) struct MapPointer {
     pub(crate) places: [u64; 2],
     pub(crate) crc: u32,
 }
 
-impl MapHome {
+impl MapPointer {
     /// Whether `block` matches the expected size and CRC.
-    pub(crate) fn has(&self, block: &[u8]) -> bool {
+    pub(crate) fn matches(&self, block: &[u8]) -> bool {
         block.len() == BLOCK_BYTES && crc32fast::hash(block) == self.crc
     }
 }
@@ -46,7 +46,7 @@ impl MapHome {
 /// State of a free-space map page that has, or recently had, blocks in use.
 #[derive(Clone, Debug, Default)]
 struct Page {
-    home: Option<MapHome>,
+    pointer: Option<MapPointer>,
     /// Approximate number of free blocks in long runs when the page was last written in full.
     long: u16,
     marked: u16,
@@ -54,7 +54,7 @@ struct Page {
     /// Number of `edits` that are already in the journal, and the number of marked blocks after applying them.
     journaled: (u32, u16),
     /// Whether the next checkpoint writes the page in full. Until then it stays in memory and records no further edits.
-    is_whole: bool,
+    needs_full_write: bool,
     /// Number of the checkpoint (counted since opening) that includes the page's last change.
     changed_for: u32,
     /// Number of the checkpoint that last wrote the page in full. The page stays in memory until that checkpoint is
@@ -75,8 +75,8 @@ pub(crate) struct FreeSpaceMap {
     /// Total number of marked blocks. This and the next three fields are sums over all pages.
     count: u64,
     edits: usize,
-    whole_pages: usize,
-    whole_edits: usize,
+    full_write_pages: usize,
+    full_write_edits: usize,
     /// Map pages that are due to be written in full, but must be loaded first.
     overdue: BTreeSet<MapPage>,
     /// Map pages changed since the last checkpoint started.
@@ -94,18 +94,18 @@ pub(crate) struct FreeSpaceMap {
     is_journal_damaged: bool,
     /// Progress of the current checkpoint in repeating page states in the journal, so that old journal blocks can be
     /// dropped.
-    restating: Option<Restating>,
+    rejournal: Option<RejournalProgress>,
     planted: Planted,
 }
 
 #[derive(Clone, Debug)]
-struct Restating {
+struct RejournalProgress {
     /// Positions left in one full round of restating all map pages.
-    turns: Range<u64>,
+    pages_left: Range<u64>,
     /// Value of `Journal::bytes` when the checkpoint started.
-    began: u64,
+    start_bytes: u64,
     /// Value of `Journal::bytes` at which restating stops. `None` until the new edits have been appended.
-    enough: Option<u64>,
+    end_bytes: Option<u64>,
 }
 
 impl FreeSpaceMap {
@@ -119,8 +119,8 @@ impl FreeSpaceMap {
             page_blocks,
             count: 0,
             edits: 0,
-            whole_pages: 0,
-            whole_edits: 0,
+            full_write_pages: 0,
+            full_write_edits: 0,
             overdue: BTreeSet::new(),
             dirty: BTreeSet::new(),
             frozen: BTreeSet::new(),
@@ -129,7 +129,7 @@ impl FreeSpaceMap {
             stored: 0,
             journal: Journal::default(),
             is_journal_damaged: false,
-            restating: None,
+            rejournal: None,
             planted,
         }
     }
@@ -161,7 +161,7 @@ impl FreeSpaceMap {
 
     /// Unmarks block `place`, which is probably not marked. If its page is not in memory, the count of marked blocks is
     /// left unchanged.
-    pub(crate) fn forget(&mut self, place: u64) {
+    pub(crate) fn unmark_if_set(&mut self, place: u64) {
         self.edit(place, false, -i16::from(self.marked.has(place)));
     }
 
@@ -177,16 +177,16 @@ impl FreeSpaceMap {
         let before = page.marked;
         page.marked = before.saturating_add_signed(change).min(most);
         let after = page.marked;
-        let is_whole = page.is_whole;
-        page.edits.extend((!is_whole).then_some(edit));
-        let is_due = !is_whole && (page.edits.len() > edits_max || after == 0);
-        self.edits += usize::from(!is_whole);
+        let needs_full_write = page.needs_full_write;
+        page.edits.extend((!needs_full_write).then_some(edit));
+        let is_due = !needs_full_write && (page.edits.len() > edits_max || after == 0);
+        self.edits += usize::from(!needs_full_write);
         self.count = self.count + u64::from(after) - u64::from(before);
         if self.marked.has(place) {
             self.marked.set(place, value);
         }
         if is_due {
-            self.write_whole(number);
+            self.schedule_full_write(number);
         }
         true
     }
@@ -206,16 +206,16 @@ impl FreeSpaceMap {
 
     /// Schedules map page `number` to be written in full by the next checkpoint, or by a later one if it must be loaded
     /// first.
-    pub(super) fn write_whole(&mut self, number: MapPage) {
+    pub(super) fn schedule_full_write(&mut self, number: MapPage) {
         if !self.resident.contains(&number) {
             self.overdue.insert(number);
             return;
         }
         let page = self.change(number);
-        if !std::mem::replace(&mut page.is_whole, true) {
+        if !std::mem::replace(&mut page.needs_full_write, true) {
             let edits = page.edits.len();
-            self.whole_edits += edits;
-            self.whole_pages += 1;
+            self.full_write_edits += edits;
+            self.full_write_pages += 1;
         }
     }
 
@@ -246,7 +246,7 @@ impl FreeSpaceMap {
     /// Returns each map page that may have used blocks, in ascending order, with its number of used blocks and its
     /// approximate number of free blocks in long runs.
     pub(crate) fn used(&self) -> impl DoubleEndedIterator<Item = (MapPage, u16, u16)> {
-        let long = |page: &Page| page.home.map_or(u16::MAX, |_| page.long);
+        let long = |page: &Page| page.pointer.map_or(u16::MAX, |_| page.long);
         self.pages.iter().map(move |(at, page)| (*at, page.marked, long(page)))
     }
 
@@ -255,40 +255,40 @@ impl FreeSpaceMap {
     pub(crate) fn marked_end(&self) -> u64 {
         let end_of = |number: &MapPage| {
             let first = u64::from(number.0) * self.page_blocks;
-            let Some(words) = self.marked.page(number.0) else {
+            let Some(page_bits) = self.marked.page(number.0) else {
                 return Some((first + self.page_blocks).min(self.end));
             };
-            let last = words.iter().rposition(|word| *word != 0)?;
-            Some(first + last as u64 * 64 + 64 - u64::from(words[last].leading_zeros()))
+            let last = page_bits.iter().rposition(|word| *word != 0)?;
+            Some(first + last as u64 * 64 + 64 - u64::from(page_bits[last].leading_zeros()))
         };
         self.pages.keys().rev().find_map(end_of).unwrap_or(0)
     }
 
     /// Returns the on-disk location of map page `page`, or `None` if it has no stored copy.
-    pub(crate) fn home(&self, page: MapPage) -> Option<MapHome> {
-        self.pages.get(&page)?.home
+    pub(crate) fn pointer(&self, page: MapPage) -> Option<MapPointer> {
+        self.pages.get(&page)?.pointer
     }
 
     /// Returns the on-disk locations of the map's blocks, starting at number `from`. Numbers beyond the last map page
     /// denote journal blocks.
-    pub(crate) fn homes(&self, from: MapPage) -> impl Iterator<Item = (MapPage, MapHome)> {
+    pub(crate) fn pointers(&self, from: MapPage) -> impl Iterator<Item = (MapPage, MapPointer)> {
         let pages = self
             .pages
             .range(from..)
-            .filter_map(|(at, page)| Some((*at, page.home?)));
+            .filter_map(|(at, page)| Some((*at, page.pointer?)));
         let first = self.pages() as u32;
         let journal = (first..).map(MapPage).zip(self.journal.blocks());
         let journal = journal.skip(from.0.saturating_sub(first) as usize);
-        pages.chain(journal.map(|(at, block)| (at, block.home)))
+        pages.chain(journal.map(|(at, block)| (at, block.pointer)))
     }
 
-    /// Schedules a rewrite of block `number` of the [homes](FreeSpaceMap::homes), because one copy is damaged or lies
+    /// Schedules a rewrite of block `number` of the [homes](FreeSpaceMap::pointers), because one copy is damaged or lies
     /// in a region being cleared.
     pub(crate) fn rewrite(&mut self, number: MapPage) {
         if number.0 as usize >= self.pages() {
             self.is_journal_damaged = true;
         } else if self.pages.contains_key(&number) {
-            self.write_whole(number);
+            self.schedule_full_write(number);
         }
     }
 
@@ -311,11 +311,16 @@ impl FreeSpaceMap {
             let edits_max = self.edits_max();
             let page = self.pages.entry(number).or_default();
             self.count = self.count + u64::from(head.marked) - u64::from(page.marked);
-            self.edits = self.edits + edits.len() - if head.base == Base::Before { 0 } else { page.edits.len() };
+            self.edits = self.edits + edits.len()
+                - if head.base == PageBase::Previous {
+                    0
+                } else {
+                    page.edits.len()
+                };
             match head.base {
-                Base::Before => page.edits.extend(edits),
-                Base::Clear => (page.home, page.edits) = (None, edits),
-                Base::Stored(home, long) => (page.home, page.long, page.edits) = (Some(home), long, edits),
+                PageBase::Previous => page.edits.extend(edits),
+                PageBase::Clear => (page.pointer, page.edits) = (None, edits),
+                PageBase::Stored(home, long) => (page.pointer, page.long, page.edits) = (Some(home), long, edits),
             }
             page.marked = head.marked;
             page.journaled = (page.edits.len() as u32, head.marked);
@@ -335,7 +340,7 @@ impl FreeSpaceMap {
 
     fn drop_if_clear(&mut self, number: MapPage) {
         let page = &self.pages[&number];
-        if page.home.is_none() && page.edits.is_empty() && page.changed_for != self.next {
+        if page.pointer.is_none() && page.edits.is_empty() && page.changed_for != self.next {
             self.count -= u64::from(page.marked);
             self.pages.remove(&number);
         }
@@ -350,45 +355,49 @@ impl FreeSpaceMap {
 
     /// Brings map page `number` into memory and applies its edits. `block` is its stored copy, if it has one.
     pub(crate) fn page_in(&mut self, number: MapPage, block: Option<&[u8]>) {
-        assert_eq!(block.is_some(), self.home(number).is_some(), "the home of {number:?}");
-        let mut words = self.marked.clear_page(number.0);
-        for (word, bytes) in words.iter_mut().zip(block.unwrap_or_default().chunks_exact(8)) {
+        assert_eq!(
+            block.is_some(),
+            self.pointer(number).is_some(),
+            "the home of {number:?}"
+        );
+        let mut page_bits = self.marked.clear_page(number.0);
+        for (word, bytes) in page_bits.iter_mut().zip(block.unwrap_or_default().chunks_exact(8)) {
             *word = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
         }
-        self.apply_edits(number, &mut words);
-        self.install(number, words);
+        self.apply_edits(number, &mut page_bits);
+        self.install(number, page_bits);
     }
 
     /// Brings map page `number` into memory although both stored copies are unreadable. All blocks are marked as used,
     /// except those that its edits clear and those in `busy` (allocated for other purposes).
     pub(super) fn page_in_lost(&mut self, number: MapPage, busy: &[u64]) {
-        let mut words = self.marked.clear_page(number.0);
-        words.fill(u64::MAX);
-        self.apply_edits(number, &mut words);
-        words.iter_mut().zip(busy).for_each(|(word, busy)| *word &= !busy);
+        let mut page_bits = self.marked.clear_page(number.0);
+        page_bits.fill(u64::MAX);
+        self.apply_edits(number, &mut page_bits);
+        page_bits.iter_mut().zip(busy).for_each(|(word, busy)| *word &= !busy);
         self.overdue.insert(number);
-        self.install(number, words);
+        self.install(number, page_bits);
     }
 
-    fn apply_edits(&self, number: MapPage, words: &mut [u64]) {
+    fn apply_edits(&self, number: MapPage, page_bits: &mut [u64]) {
         let edits = self.pages.get(&number).into_iter().flat_map(|page| &page.edits);
-        edits.for_each(|edit| edit.apply(words));
+        edits.for_each(|edit| edit.apply(page_bits));
         let bits = self.bits_of(number);
-        for outside in (0..bits.start).chain(bits.end..words.len() as u64 * 64) {
-            set_bit(words, outside, false);
+        for outside in (0..bits.start).chain(bits.end..page_bits.len() as u64 * 64) {
+            set_bit(page_bits, outside, false);
         }
     }
 
-    fn install(&mut self, number: MapPage, words: Words) {
-        let marked = count_ones(&words) as u16;
-        self.marked.put_page(number.0, Some(words));
+    fn install(&mut self, number: MapPage, page_bits: PageBits) {
+        let marked = count_ones(&page_bits) as u16;
+        self.marked.put_page(number.0, Some(page_bits));
         assert!(self.resident.insert(number), "{number:?} is in memory already");
         if marked != self.marked_in(number) {
             let said = std::mem::replace(&mut self.change(number).marked, marked);
             self.count = self.count + u64::from(marked) - u64::from(said);
         }
         if self.overdue.remove(&number) {
-            self.write_whole(number);
+            self.schedule_full_write(number);
         }
     }
 
@@ -397,14 +406,14 @@ impl FreeSpaceMap {
     }
 
     /// Whether map page `number` may be evicted, because it can be rebuilt from its durable stored copy and its edits.
-    pub(super) fn may_leave(&self, number: MapPage) -> bool {
+    pub(super) fn can_evict(&self, number: MapPage) -> bool {
         let is_stored = |page: &Page| page.written_by <= self.stored || self.planted.is(Planted::MapPageLeavesEarly);
-        (self.pages.get(&number)).is_none_or(|page| !page.is_whole && is_stored(page))
+        (self.pages.get(&number)).is_none_or(|page| !page.needs_full_write && is_stored(page))
     }
 
     /// Evicts map page `number`, and returns its bitmap.
-    pub(super) fn page_out(&mut self, number: MapPage) -> Words {
-        assert!(self.may_leave(number) && self.resident.remove(&number));
+    pub(super) fn page_out(&mut self, number: MapPage) -> PageBits {
+        assert!(self.can_evict(number) && self.resident.remove(&number));
         self.marked.put_page(number.0, None).expect("it is in memory")
     }
 
@@ -417,18 +426,18 @@ impl FreeSpaceMap {
     /// would eliminate.
     pub(super) fn edits_after(&self, hand: MapPage) -> impl Iterator<Item = (MapPage, usize)> {
         let pages = self.pages.range(MapPage(hand.0 + 1)..).chain(self.pages.range(..=hand));
-        pages.map(|(at, page)| (*at, if page.is_whole { 0 } else { page.edits.len() }))
+        pages.map(|(at, page)| (*at, if page.needs_full_write { 0 } else { page.edits.len() }))
     }
 
     /// Returns the number of edits in memory, and the number that will remain after the next checkpoint.
     pub(super) fn edits(&self) -> (usize, usize) {
-        (self.edits, self.edits - self.whole_edits)
+        (self.edits, self.edits - self.full_write_edits)
     }
 
     /// Returns the number of map pages that may have used blocks, and the number that the next checkpoint writes in
     /// full.
     pub(super) fn used_pages(&self) -> (usize, usize) {
-        (self.pages.len(), self.whole_pages)
+        (self.pages.len(), self.full_write_pages)
     }
 
     /// Returns the estimated memory use in bytes, excluding resident bitmaps. Assumes that B-trees and vectors are
@@ -441,9 +450,9 @@ impl FreeSpaceMap {
 /// The steps of writing the map in a checkpoint, in the order in which they are called.
 impl FreeSpaceMap {
     /// Returns the maximum number of map blocks, including second copies, that one checkpoint writes if `used` pages
-    /// have used blocks and `whole` pages are written in full.
-    pub(super) fn blocks_max(&self, used: usize, whole: usize) -> u64 {
-        2 * (whole as u64 + Journal::blocks_max(2 * used, 2 * self.edits))
+    /// have used blocks and `full_writes` pages are written in full.
+    pub(super) fn blocks_max(&self, used: usize, full_writes: usize) -> u64 {
+        2 * (full_writes as u64 + Journal::blocks_max(2 * used, 2 * self.edits))
     }
 
     /// Returns the maximum length of the journal in blocks after the next checkpoint.
@@ -456,20 +465,20 @@ impl FreeSpaceMap {
         assert!(self.frozen.is_empty() && self.encoded.is_empty());
         self.frozen = std::mem::take(&mut self.dirty);
         self.next += 1;
-        let turn = self.journal.turn();
+        let turn = self.journal.rejournaled();
         let is_damaged = std::mem::take(&mut self.is_journal_damaged);
-        self.restating = (is_damaged || !self.frozen.is_empty()).then(|| Restating {
-            turns: turn..turn + self.pages() as u64,
-            began: self.journal.bytes(),
-            enough: is_damaged.then_some(u64::MAX),
+        self.rejournal = (is_damaged || !self.frozen.is_empty()).then(|| RejournalProgress {
+            pages_left: turn..turn + self.pages() as u64,
+            start_bytes: self.journal.bytes(),
+            end_bytes: is_damaged.then_some(u64::MAX),
         });
     }
 
     /// Returns the maximum number of map pages that the checkpoint in progress may still write in full, or `None` if it
     /// has nothing of the map left to write.
-    pub(super) fn whole_left(&self) -> Option<usize> {
+    pub(super) fn full_writes_left(&self) -> Option<usize> {
         let left = (self.frozen.len() + self.encoded.len()).min(self.resident.len());
-        self.restating.as_ref().map(|_| left)
+        self.rejournal.as_ref().map(|_| left)
     }
 
     /// Encodes about one block of the checkpoint's changed map pages. Returns `false` if none were left.
@@ -485,10 +494,10 @@ impl FreeSpaceMap {
 
     fn encode(&mut self, number: MapPage) {
         let page = self.pages.get_mut(&number).expect("a page that was changed is listed");
-        if !std::mem::take(&mut page.is_whole) {
-            let head = Head {
+        if !std::mem::take(&mut page.needs_full_write) {
+            let head = EntryHeader {
                 page: number,
-                base: Base::Before,
+                base: PageBase::Previous,
                 marked: page.marked,
             };
             self.journal.add(head, &page.edits[page.journaled.0 as usize..]);
@@ -496,16 +505,16 @@ impl FreeSpaceMap {
             return;
         }
         let edits = std::mem::take(&mut page.edits).len();
-        (self.edits, self.whole_edits) = (self.edits - edits, self.whole_edits - edits);
-        self.whole_pages -= 1;
+        (self.edits, self.full_write_edits) = (self.edits - edits, self.full_write_edits - edits);
+        self.full_write_pages -= 1;
         (page.journaled, page.written_by) = ((0, page.marked), self.next - 1);
-        let words = self.marked.page(number.0).expect("a whole page is in memory");
-        let runs = words.chunks_exact((self.page_blocks * LONG_RUN_WORDS).div_ceil(MAP_PAGE_BLOCKS) as usize);
+        let page_bits = self.marked.page(number.0).expect("a whole page is in memory");
+        let runs = page_bits.chunks_exact((self.page_blocks * LONG_RUN_U64S).div_ceil(MAP_PAGE_BLOCKS) as usize);
         let long = runs.filter(|run| run.iter().all(|word| *word == 0));
         page.long = long.map(|run| run.len() as u16 * 64).sum();
         let content = (page.marked > 0).then(|| {
             let mut block = BlockBuf::zeroed(1);
-            for (bytes, word) in block.chunks_exact_mut(8).zip(words) {
+            for (bytes, word) in block.chunks_exact_mut(8).zip(page_bits) {
                 bytes.copy_from_slice(&word.to_le_bytes());
             }
             block.freeze()
@@ -514,26 +523,28 @@ impl FreeSpaceMap {
     }
 
     /// Removes the next map page encoded in full, with its content (`None` if no block is marked). The caller reports
-    /// its location to [`FreeSpaceMap::set_home`].
+    /// its location to [`FreeSpaceMap::set_pointer`].
     pub(crate) fn take_encoded(&mut self) -> Option<(MapPage, Option<Bytes>)> {
         self.encoded.pop_front()
     }
 
     /// Sets the location at which the current checkpoint stores map page `number`, and returns the previous location.
-    pub(crate) fn set_home(&mut self, number: MapPage, home: Option<MapHome>) -> Option<MapHome> {
+    pub(crate) fn set_pointer(&mut self, number: MapPage, home: Option<MapPointer>) -> Option<MapPointer> {
         let page = self.pages.get_mut(&number).expect("it was encoded");
-        let old = std::mem::replace(&mut page.home, home);
-        self.restate(number);
+        let old = std::mem::replace(&mut page.pointer, home);
+        self.rejournal(number);
         self.drop_if_clear(number);
         old
     }
 
     /// Appends the complete checkpointed state of map page `number` (its location and edits) to the journal.
-    fn restate(&mut self, number: MapPage) {
+    fn rejournal(&mut self, number: MapPage) {
         let page = &self.pages[&number];
-        let head = Head {
+        let head = EntryHeader {
             page: number,
-            base: page.home.map_or(Base::Clear, |home| Base::Stored(home, page.long)),
+            base: page
+                .pointer
+                .map_or(PageBase::Clear, |home| PageBase::Stored(home, page.long)),
             marked: page.journaled.1,
         };
         self.journal.add(head, &page.edits[..page.journaled.0 as usize]);
@@ -541,25 +552,25 @@ impl FreeSpaceMap {
 
     /// Repeats the state of further map pages in the journal, about one block's worth. All changed pages must already
     /// be encoded and have locations. Returns `false` once enough has been restated.
-    pub(crate) fn restate_next(&mut self) -> bool {
+    pub(crate) fn rejournal_next(&mut self) -> bool {
         let pages = self.pages() as u64;
         let bytes = self.journal.bytes();
-        let Some(mut state) = self.restating.take() else {
+        let Some(mut state) = self.rejournal.take() else {
             return false;
         };
-        let enough = *(state.enough).get_or_insert(bytes + (bytes - state.began).max(BLOCK_BYTES as u64 / 2));
-        while !state.turns.is_empty() && self.journal.bytes() < enough.min(bytes + BLOCK_BYTES as u64) {
-            let from = state.turns.start % pages;
+        let enough = *(state.end_bytes).get_or_insert(bytes + (bytes - state.start_bytes).max(BLOCK_BYTES as u64 / 2));
+        while !state.pages_left.is_empty() && self.journal.bytes() < enough.min(bytes + BLOCK_BYTES as u64) {
+            let from = state.pages_left.start % pages;
             let next = self.pages.range(MapPage(from as u32)..).next().map(|(at, _)| *at);
             let skipped = next.map_or(pages, |page| page.0.into()) - from;
-            state.turns.start = (state.turns.start + skipped).min(state.turns.end);
-            if let Some(page) = next.filter(|_| !state.turns.is_empty()) {
-                self.restate(page);
-                state.turns.start += 1;
+            state.pages_left.start = (state.pages_left.start + skipped).min(state.pages_left.end);
+            if let Some(page) = next.filter(|_| !state.pages_left.is_empty()) {
+                self.rejournal(page);
+                state.pages_left.start += 1;
             }
         }
-        let goes_on = !state.turns.is_empty() && self.journal.bytes() < enough;
-        self.restating = Some(state);
+        let goes_on = !state.pages_left.is_empty() && self.journal.bytes() < enough;
+        self.rejournal = Some(state);
         if !goes_on {
             self.journal.end_block();
         }
@@ -575,9 +586,9 @@ impl FreeSpaceMap {
         } else {
             pages
         };
-        let state = self.restating.take();
+        let state = self.rejournal.take();
         state.map_or(Vec::new(), |state| {
-            self.journal.end_checkpoint(state.turns.start, round)
+            self.journal.end_checkpoint(state.pages_left.start, round)
         })
     }
 
@@ -589,4 +600,4 @@ impl FreeSpaceMap {
 
 /// Number of all-free bitmap words that count as a long run in a map page of the default size. Used for the estimate
 /// stored in the journal.
-const LONG_RUN_WORDS: u64 = 4;
+const LONG_RUN_U64S: u64 = 4;

@@ -6,28 +6,28 @@
 //! works from either checkpoint.
 
 pub(crate) mod allocator;
-mod away;
 pub(crate) mod bitmap;
 mod fence;
 pub(crate) mod journal;
-mod longest;
+mod longest_runs;
 pub(crate) mod map;
 mod max_tree;
+mod non_resident;
 mod paging;
-mod room;
+mod prealloc;
 mod zero_ahead;
 
 use std::collections::VecDeque;
 
-use allocator::{Allocator, Runs};
+use allocator::{Allocator, RunKind};
 use bitmap::Bitmap;
 use fence::ReadFence;
 pub(crate) use fence::ReadNumber;
 use map::FreeSpaceMap;
 pub(crate) use paging::PageRead;
 use paging::Paging;
-use room::Room;
-pub(crate) use room::RoomFor;
+pub(crate) use prealloc::PreallocReason;
+use prealloc::Preallocation;
 use zero_ahead::ZeroAhead;
 
 use crate::store::format::record::{Extent, LogAhead};
@@ -37,7 +37,7 @@ use crate::store::limits::StoreLimits;
 
 /// Tracks the state of every block on the device: the allocator, the persistent free-space map, and the log's runs.
 ///
-/// Life cycle of a block: [`SpaceMap::take`] allocates it for a batch. [`SpaceMap::settle`] marks it as used when the
+/// Life cycle of a block: [`SpaceMap::allocate`] allocates it for a batch. [`SpaceMap::apply_effects`] marks it as used when the
 /// batch is durable, and quarantines it when a later batch has superseded it. [`SpaceMap::release_quarantine`] frees it
 /// once no read in flight can refer to it.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(crate) struct SpaceMap {
     /// Number of blocks that hold index pages. Like data blocks, they are marked in `map`.
     index_blocks: u64,
     /// Forward pointers in the most recently built log record, which constrain where the log may continue.
-    promised: LogAhead,
+    last_ahead: LogAhead,
     /// Device location of the next log record. Already allocated.
     next: u64,
     /// Rest of the log's current run, after `next`. Already allocated.
@@ -65,14 +65,14 @@ pub(crate) struct SpaceMap {
     stale: Vec<u64>,
     /// A block that was freed twice, if any. This means that the index is inconsistent and the block's content cannot
     /// be trusted.
-    claimed_twice: Option<u64>,
-    room: Room,
+    double_freed: Option<u64>,
+    prealloc: Preallocation,
     zero_ahead: ZeroAhead,
 }
 
 /// Space state reconstructed by recovery, from which a `SpaceMap` is built.
 #[derive(Debug)]
-pub(crate) struct FoundSpace {
+pub(crate) struct RecoveredSpace {
     /// Exclusive end of the device's allocatable area, as a block number.
     pub(crate) end: u64,
     pub(crate) map: FreeSpaceMap,
@@ -80,7 +80,7 @@ pub(crate) struct FoundSpace {
     pub(crate) index_blocks: u64,
     /// Allocated blocks that are not marked in `map`, excluding those in `ahead`. Unordered, and may contain
     /// duplicates.
-    pub(crate) taken: Vec<u64>,
+    pub(crate) allocated: Vec<u64>,
     /// Metadata blocks that the next checkpoint will not use.
     pub(crate) stale: Vec<u64>,
     /// Device locations at which the log continues.
@@ -93,7 +93,7 @@ impl SpaceMap {
     /// Builds the space state, with the log continuing at `found.ahead`. The log's runs are shortened where blocks are
     /// already allocated or their map page is not in memory. Returns `None` if the next record's location or the start
     /// of the reserved run is not free.
-    pub(crate) fn new(mut found: FoundSpace, limits: &StoreLimits) -> Option<SpaceMap> {
+    pub(crate) fn new(mut found: RecoveredSpace, limits: &StoreLimits) -> Option<SpaceMap> {
         let ahead = found.ahead;
         let run_blocks = limits.run_blocks;
         let sizes = (found.map.page_blocks(), limits.region_blocks);
@@ -101,10 +101,10 @@ impl SpaceMap {
         for page in found.map.resident() {
             allocator.page_in(*page, found.map.marked().page(page.0).expect("it is in memory"));
         }
-        found.taken.sort_unstable();
-        found.taken.dedup();
-        found.taken.iter().for_each(|place| _ = allocator.take(*place));
-        let mut used_end = (found.map.marked_end()).max(found.taken.last().map_or(0, |place| place + 1));
+        found.allocated.sort_unstable();
+        found.allocated.dedup();
+        found.allocated.iter().for_each(|place| _ = allocator.allocate(*place));
+        let mut used_end = (found.map.marked_end()).max(found.allocated.last().map_or(0, |place| place + 1));
         // `written_end` includes zeroed blocks. If they counted as used, every restart would zero more beyond them.
         let written_end = found.written_end.max(used_end);
         if limits.zero_ahead {
@@ -112,7 +112,7 @@ impl SpaceMap {
         } else {
             used_end = written_end;
         }
-        let mut take = |place| found.taken.binary_search(&place).is_err() && allocator.take(place);
+        let mut take = |place| found.allocated.binary_search(&place).is_err() && allocator.allocate(place);
         if !take(ahead.next) || !take(ahead.next_run) {
             return None;
         }
@@ -130,7 +130,7 @@ impl SpaceMap {
             index_blocks: found.index_blocks,
             map: found.map,
             paging: Paging::default(),
-            promised: ahead,
+            last_ahead: ahead,
             next: ahead.next,
             run,
             reserved,
@@ -139,8 +139,8 @@ impl SpaceMap {
             quarantine: VecDeque::new(),
             quarantined: 0,
             stale: found.stale,
-            claimed_twice: None,
-            room: Room::default(),
+            double_freed: None,
+            prealloc: Preallocation::default(),
             zero_ahead: ZeroAhead::new(used_end),
         })
     }
@@ -206,7 +206,7 @@ impl SpaceMap {
 
     /// Releases the blocks of the log's runs from `end` on. Returns `false`, and releases nothing, if the log is
     /// committed to a block at or after `end`.
-    pub(crate) fn cut_log(&mut self, end: u64) -> bool {
+    pub(crate) fn trim_log(&mut self, end: u64) -> bool {
         if self.log_end() > end {
             return false;
         }
@@ -235,9 +235,9 @@ impl SpaceMap {
 
     /// Allocates up to `want` contiguous blocks for the batch being built, preferring the log's current run. Panics if
     /// nothing is free, which admission control prevents by keeping a reserve.
-    pub(crate) fn take(&mut self, want: u32) -> Extent {
+    pub(crate) fn allocate(&mut self, want: u32) -> Extent {
         if self.run.count == 0 {
-            return self.take_elsewhere(want);
+            return self.allocate_outside_log(want);
         }
         let taken = Extent {
             place: self.run.place,
@@ -253,29 +253,29 @@ impl SpaceMap {
     /// knows where to search if the record being built is damaged.
     pub(crate) fn advance(&mut self) -> LogAhead {
         if self.run.count > 0 {
-            self.next = self.take(1).place;
+            self.next = self.allocate(1).place;
         } else {
             self.next = self.reserved.place;
             self.run = tail(self.reserved);
-            self.reserved = match self.allocator.take_run(self.run_blocks.max(1)) {
+            self.reserved = match self.allocator.allocate_run(self.run_blocks.max(1)) {
                 Some(run) => run,
                 None => take_last(&mut self.run, 1),
             };
         }
-        let promised = self.promised;
+        let promised = self.last_ahead;
         let next = self.next;
         assert!(
             promised.allows(next),
             "the log goes on at {next}, promised was {promised:?}"
         );
-        self.promised = self.ahead();
-        self.promised
+        self.last_ahead = self.ahead();
+        self.last_ahead
     }
 
     /// Allocates up to `want` contiguous blocks outside the log's runs if possible, and otherwise from the ends of
     /// those runs.
-    pub(crate) fn take_elsewhere(&mut self, want: u32) -> Extent {
-        if let Some(extent) = self.allocator.take_run(want) {
+    pub(crate) fn allocate_outside_log(&mut self, want: u32) -> Extent {
+        if let Some(extent) = self.allocator.allocate_run(want) {
             return extent;
         }
         if self.reserved.count > 1 {
@@ -287,14 +287,14 @@ impl SpaceMap {
     }
 
     /// Whether long free runs are scarce, and therefore currently reserved for long writes.
-    pub(crate) fn spares_long_runs(&self) -> bool {
-        self.allocator.runs_for_small() == Runs::Short
+    pub(crate) fn reserves_long_runs(&self) -> bool {
+        self.allocator.runs_for_small() == RunKind::Short
     }
 
     /// Allocates up to `want` contiguous blocks for a long write, which may use the long runs reserved for such writes.
-    pub(crate) fn take_long(&mut self, want: u32) -> Extent {
-        let run = self.allocator.take_open_run(want, Runs::Any);
-        run.unwrap_or_else(|| self.take(want))
+    pub(crate) fn allocate_long(&mut self, want: u32) -> Extent {
+        let run = self.allocator.allocate_open_run(want, RunKind::Any);
+        run.unwrap_or_else(|| self.allocate(want))
     }
 
     /// Marks `places` as holding data, or unmarks them if `value` is `false`. Panics if one is already in that state.
@@ -344,7 +344,7 @@ impl SpaceMap {
     }
 
     /// Applies the `effects` of an index change to the free-space map. Returns the number of data blocks released.
-    pub(crate) fn settle(&mut self, mut effects: Effects) -> u64 {
+    pub(crate) fn apply_effects(&mut self, mut effects: Effects) -> u64 {
         let miscounted = effects.miscounted;
         assert!(miscounted.is_none(), "the blocks of {miscounted:?} are miscounted");
         // Mark before unmarking: a block that was used and freed by the same batch is in both lists.
@@ -352,7 +352,7 @@ impl SpaceMap {
         let freed_twice = self.unmark(&mut effects.freed);
         let stale_twice = self.unmark(&mut effects.stale);
         self.index_blocks = self.index_blocks.saturating_sub(effects.stale.len() as u64);
-        self.claimed_twice = self.claimed_twice.or(freed_twice).or(stale_twice);
+        self.double_freed = self.double_freed.or(freed_twice).or(stale_twice);
         let freed = effects.freed.len() as u64;
         self.free_after_reads(effects.freed);
         self.stale.extend(effects.stale);
@@ -361,8 +361,8 @@ impl SpaceMap {
     }
 
     /// Whether a block has been freed twice since the last call, which indicates a corrupt index.
-    pub(crate) fn take_contradiction(&mut self) -> bool {
-        self.claimed_twice.take().is_some()
+    pub(crate) fn take_double_free(&mut self) -> bool {
+        self.double_freed.take().is_some()
     }
 
     /// Returns the metadata blocks that the next checkpoint will not use.
@@ -409,14 +409,17 @@ impl SpaceMap {
         let log = [self.run, self.reserved].into_iter();
         for place in log.flat_map(|run| run.places()).chain([self.next]) {
             assert!(
-                self.allocator.is_taken(place),
+                self.allocator.is_allocated(place),
                 "block {place} of the log's runs is free"
             );
             assert!(!self.is_marked(place), "block {place} of the log's runs holds data");
         }
         let mut marked = 0;
         for place in self.marked().ones() {
-            assert!(self.allocator.is_taken(place), "block {place} holds data and is free");
+            assert!(
+                self.allocator.is_allocated(place),
+                "block {place} holds data and is free"
+            );
             marked += 1;
         }
         let away = self.map.used().filter(|(page, ..)| !self.map.resident().contains(page));

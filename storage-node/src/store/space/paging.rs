@@ -12,9 +12,9 @@ use cairn_proto::disk::DiskError;
 use crate::store::io::{Io, Purpose};
 use crate::store::limits::{MAP_LOADS_MAX, MAP_LOOKS_MAX, MAP_PAGE_MEMORY, MAP_SLACK_PART, StoreLimits};
 use crate::store::space::SpaceMap;
-use crate::store::space::allocator::Runs;
-use crate::store::space::away::Summary;
+use crate::store::space::allocator::RunKind;
 use crate::store::space::map::MapPage;
+use crate::store::space::non_resident::PageSummary;
 
 #[derive(Debug, Default)]
 pub(super) struct Paging {
@@ -23,8 +23,8 @@ pub(super) struct Paging {
     /// Largest number of blocks beyond `need` that an allocation has had to wait for.
     extra: u64,
     /// Map pages being read, each with the copy being read (0 or 1) and its expected free block counts.
-    loading: BTreeMap<MapPage, (usize, Summary)>,
-    /// Value of `Allocator::given_out` at which the free blocks of the last page chosen for loading will be used up.
+    loading: BTreeMap<MapPage, (usize, PageSummary)>,
+    /// Value of `Allocator::total_allocated` at which the free blocks of the last page chosen for loading will be used up.
     supplied: u64,
     /// Last map page examined for eviction. `edits_hand` is the last one selected to be written in full.
     hand: MapPage,
@@ -48,14 +48,14 @@ impl SpaceMap {
 
     /// Whether allocating `blocks` blocks needs no wait for a map page to load. Does not check that the device has
     /// enough free space.
-    pub(crate) fn is_at_hand(&self, blocks: u64) -> bool {
-        let at_hand = self.allocator.at_hand();
+    pub(crate) fn is_available(&self, blocks: u64) -> bool {
+        let at_hand = self.allocator.available();
         at_hand >= self.paging.need + blocks || at_hand == self.allocator.free()
     }
 
-    /// Like `is_at_hand`, but if the result is `false`, also requests that map pages be loaded for `blocks` blocks.
-    pub(crate) fn want_at_hand(&mut self, blocks: u64) -> bool {
-        let is_at_hand = self.is_at_hand(blocks);
+    /// Like `is_available`, but if the result is `false`, also requests that map pages be loaded for `blocks` blocks.
+    pub(crate) fn request_available(&mut self, blocks: u64) -> bool {
+        let is_at_hand = self.is_available(blocks);
         if !is_at_hand {
             self.paging.extra = self.paging.extra.max(blocks);
         }
@@ -80,8 +80,10 @@ impl SpaceMap {
 
     /// Returns the maximum number of blocks that the free-space map still needs in the checkpoint in progress.
     pub(crate) fn map_blocks_left(&self) -> u64 {
-        let left = self.map.whole_left();
-        left.map_or(0, |whole| self.map.blocks_max(self.map.used_pages().0, whole))
+        let left = self.map.full_writes_left();
+        left.map_or(0, |full_writes| {
+            self.map.blocks_max(self.map.used_pages().0, full_writes)
+        })
     }
 
     /// Returns the memory used by the free-space map and the allocator, in bytes.
@@ -97,16 +99,18 @@ impl SpaceMap {
     }
 
     /// Whether batches must wait, because map edits accumulate faster than checkpoints write them into their pages.
-    pub(crate) fn is_behind(&self, limits: &StoreLimits) -> bool {
+    pub(crate) fn needs_backpressure(&self, limits: &StoreLimits) -> bool {
         self.map.edits().0 > 2 * self.edits_max(limits)
     }
 
     /// Whether a checkpoint is needed to reduce the memory use of the free-space map by writing out its pages.
     pub(crate) fn wants_checkpoint(&self, limits: &StoreLimits) -> bool {
-        let whole = self.map.used_pages().1;
+        let full_writes = self.map.used_pages().1;
         let most = limits.map_pages_max();
-        let is_stuck = whole >= most && self.map.edits().1 > self.edits_max(limits);
-        is_stuck || whole >= 2 * most || (whole > 0 && self.is_behind(limits) && self.paging.loading.is_empty())
+        let is_stuck = full_writes >= most && self.map.edits().1 > self.edits_max(limits);
+        is_stuck
+            || full_writes >= 2 * most
+            || (full_writes > 0 && self.needs_backpressure(limits) && self.paging.loading.is_empty())
     }
 
     /// Evicts map pages and starts loading others, so that resident pages have at least `need` free blocks plus a
@@ -126,7 +130,7 @@ impl SpaceMap {
             let Some(page) = page.or_else(|| self.page_for_edits(limits)) else {
                 break;
             };
-            if self.map.home(page).is_none() {
+            if self.map.pointer(page).is_none() {
                 self.page_in(page, None);
                 return true;
             }
@@ -140,29 +144,33 @@ impl SpaceMap {
     /// Chooses a map page to load if resident and loading pages have too few free blocks. The targets are `want` free
     /// blocks, and `long` blocks in long runs.
     fn page_for_space(&mut self, want: u64, long: u64) -> Option<MapPage> {
-        let coming = |of: fn(Summary) -> u16| -> u64 {
+        let coming = |of: fn(PageSummary) -> u16| -> u64 {
             let loading = self.paging.loading.values();
             loading.map(|(_, summary)| u64::from(of(*summary))).sum()
         };
         let free_coming = coming(|page| page.free);
         let long_coming = coming(|page| page.long);
-        let is_short = self.allocator.open_at_hand() + free_coming < want;
+        let is_short = self.allocator.open_available() + free_coming < want;
         // Also load once the last page's worth is allocated. Otherwise the last short runs in memory would be used up
         // before any better page is loaded.
-        let given_out = self.allocator.given_out();
+        let given_out = self.allocator.total_allocated();
         let is_due = given_out >= self.paging.supplied;
         let runs = self.allocator.runs_for_small();
-        let other = if runs == Runs::Any { Runs::Short } else { Runs::Any };
-        let lacks_long = self.allocator.long_at_hand() + long_coming < long;
+        let other = if runs == RunKind::Any {
+            RunKind::Short
+        } else {
+            RunKind::Any
+        };
+        let lacks_long = self.allocator.long_available() + long_coming < long;
         let may_be_short = is_short || self.allocator.long_blocks() == 0;
         let tries = [
-            (Runs::Any, lacks_long),
+            (RunKind::Any, lacks_long),
             (runs, is_short || is_due),
             (other, is_short || (is_due && may_be_short)),
         ];
         let mut tries = tries.into_iter().filter(|(_, is_wanted)| *is_wanted);
         let Some((page, summary)) = tries.find_map(|(runs, _)| self.allocator.choose_page(runs)) else {
-            if self.paging.loading.is_empty() && !self.is_at_hand(self.paging.extra) && self.allocator.closed() > 0 {
+            if self.paging.loading.is_empty() && !self.is_available(self.paging.extra) && self.allocator.closed() > 0 {
                 self.allocator.open_all();
                 return self.page_for_space(want, long);
             }
@@ -175,8 +183,8 @@ impl SpaceMap {
     /// Chooses a map page to load so that a checkpoint can write it in full. Candidates that are already in memory are
     /// only flagged for writing.
     fn page_for_edits(&mut self, limits: &StoreLimits) -> Option<MapPage> {
-        let (used, whole) = self.map.used_pages();
-        if whole + self.paging.loading.len() >= limits.map_pages_max() {
+        let (used, full_writes) = self.map.used_pages();
+        if full_writes + self.paging.loading.len() >= limits.map_pages_max() {
             return None;
         }
         let is_idle = |page: &MapPage| !self.paging.loading.contains_key(page);
@@ -190,7 +198,7 @@ impl SpaceMap {
         let (page, _) = pages.find(|(page, count)| *count > edits / used / 2 && is_idle(page))?;
         drop(pages);
         self.paging.edits_hand = page;
-        self.map.write_whole(page);
+        self.map.schedule_full_write(page);
         match self.map.resident().contains(&page) {
             true => self.page_for_edits(limits),
             false => Some(page),
@@ -204,14 +212,14 @@ impl SpaceMap {
         let hand = self.paging.hand;
         let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
         let next = next.take(MAP_LOOKS_MAX).inspect(|page| self.paging.hand = **page);
-        let may_leave = next.filter(|page| self.map.may_leave(**page) && self.allocator.may_leave(**page));
+        let may_leave = next.filter(|page| self.map.can_evict(**page) && self.allocator.can_evict(**page));
         let Some(page) = may_leave.copied().max_by_key(|page| self.map.marked_in(*page)) else {
             return false;
         };
         let summary = self.allocator.summary(page);
         let keeps = |at_hand: u64, leaving: u16, least: u64| leaving == 0 || at_hand >= least + u64::from(leaving);
-        let leaves = keeps(self.allocator.open_at_hand(), summary.free, want)
-            && keeps(self.allocator.long_at_hand(), summary.long, long);
+        let leaves = keeps(self.allocator.open_available(), summary.free, want)
+            && keeps(self.allocator.long_available(), summary.long, long);
         if leaves {
             let marked = self.map.page_out(page);
             self.allocator.page_out(page, &marked);
@@ -222,7 +230,7 @@ impl SpaceMap {
     /// Starts reading copy number `copy` of map page `page`. The read needs no protection against block reuse, because
     /// a page is never relocated while it is not in memory.
     fn read_page(&mut self, page: MapPage, copy: usize, io: &mut Io) {
-        let home = self.map.home(page).expect("a page that is read has a home");
+        let home = self.map.pointer(page).expect("a page that is read has a home");
         self.paging.loading.insert(page, (copy, self.allocator.summary(page)));
         io.counters.map_loads += 1;
         io.begin_read(Purpose::MapLoad(page), home.places[copy], 1);
@@ -231,8 +239,8 @@ impl SpaceMap {
     /// Handles a completed read of map page `page`. If the first copy is bad, tries the second.
     pub(crate) fn page_read(&mut self, page: MapPage, result: Result<Bytes, DiskError>, io: &mut Io) -> PageRead {
         let (copy, _) = self.paging.loading.remove(&page).expect("it was being read");
-        let home = self.map.home(page).expect("a page that is read has a home");
-        if let Some(block) = result.ok().filter(|block| home.has(block)) {
+        let home = self.map.pointer(page).expect("a page that is read has a home");
+        if let Some(block) = result.ok().filter(|block| home.matches(block)) {
             self.page_in(page, Some(&block));
             return PageRead::Done;
         }
@@ -260,7 +268,7 @@ impl SpaceMap {
     /// Schedules a rewrite of the map blocks stored in regions that compaction is clearing. Otherwise they might stay
     /// there for months.
     pub(crate) fn rewrite_map_in_closed_regions(&mut self) {
-        let homes = self.map.homes(MapPage(0));
+        let homes = self.map.pointers(MapPage(0));
         let closed = homes.filter(|(_, home)| home.places.iter().any(|place| self.allocator.is_closed(*place)));
         let closed: Vec<MapPage> = closed.map(|(number, _)| number).collect();
         closed.into_iter().for_each(|number| self.map.rewrite(number));

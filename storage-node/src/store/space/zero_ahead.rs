@@ -74,17 +74,17 @@ impl SpaceMap {
         // Allocated blocks beyond the frontier are written by their owners, and a small gap between them is not worth a
         // write.
         let run = self.allocator.first_free(from..end, want);
-        let whole = run.filter(|run| run.count == want);
-        if whole.is_none() {
+        let full_run = run.filter(|run| run.count == want);
+        if full_run.is_none() {
             self.allocator.frontier = run.map_or(end, |run| run.end());
         }
-        whole
+        full_run
     }
 
     /// Issues a write of zeroes to `run`. Its blocks stay allocated until the write completes.
     pub(crate) fn write_zeroes(&mut self, run: Extent, io: &mut Io) {
         for block in run.places() {
-            self.allocator.take(block);
+            self.allocator.allocate(block);
         }
         self.allocator.frontier = run.place;
         let bytes = run.count as usize * BLOCK_BYTES;

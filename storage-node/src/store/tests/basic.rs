@@ -53,12 +53,12 @@ fn the_seal_of_a_volume_without_a_replica_can_be_forgotten() {
     let volume = GROUP.volume;
     let generation = Generation::new(5).unwrap();
     rig.call(StoreRequest::Seal { volume, generation });
-    rig.call(StoreRequest::ForgetSeal { volume });
+    rig.call(StoreRequest::RemoveSeal { volume });
     assert_eq!(rig.store.seal_of(volume), generation, "its replica is here");
     let group = GROUP;
     let epoch = Epoch(9);
     rig.call(StoreRequest::DropReplica { group, epoch });
-    rig.call(StoreRequest::ForgetSeal { volume });
+    rig.call(StoreRequest::RemoveSeal { volume });
     for _ in 0..2 {
         assert_eq!(rig.store.seals().count(), 0);
         rig = rig.reopen(true);
@@ -119,8 +119,8 @@ fn an_idle_log_confirms_its_last_batch_once() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     let before = rig.store.commit_seq().0;
-    rig.pass_time();
-    rig.pass_time();
+    rig.advance_time();
+    rig.advance_time();
     assert_eq!(rig.store.commit_seq().0, before + 1);
     assert_eq!(rig.store.counters().confirmations, 1);
     assert_eq!(rig.store.poll_timeout(), None);

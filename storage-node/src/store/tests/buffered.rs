@@ -12,7 +12,7 @@ use crate::store::index::chunk::ChunkKey;
 use crate::store::limits::CHUNK_CHANGES_MAX;
 use crate::store::{StoreLimits, StoreState};
 use crate::testing::Fault;
-use crate::testing::store::dense::{Dense, scaled_limits};
+use crate::testing::store::dense::{DenseStore, scaled_limits};
 
 /// No checkpoint comes by itself, and every small write to a page that a checkpoint has is buffered.
 fn limits(planted: Planted) -> StoreLimits {
@@ -54,7 +54,7 @@ fn home_of_first_page(rig: &mut Rig) -> DeviceBlock {
     rig.read(0, 16000, 1);
     let index = &rig.store.engine().unwrap().cx.index;
     let chunk = index.chunk(ChunkKey::lowest(GROUP, ChunkIndex(0))).unwrap();
-    DeviceBlock(chunk.pages.get(&0).unwrap().home().unwrap().place)
+    DeviceBlock(chunk.pages.get(&0).unwrap().pointer().unwrap().place)
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_rotten_block_loses_the_pages_that_share_it_and_no_others() {
     assert_eq!(rig.store.engine().unwrap().cx.space.index_blocks(), 2);
     let home = home_of_first_page(&mut rig);
     rig.put(300, 1, 2);
-    rig.device.rot(home, 999);
+    rig.device.flip_bit(home, 999);
     for block in [0, 300, 600] {
         let reply = rig.read(0, block, 1);
         assert!(matches!(reply, StoreReply::Failed(StoreError::IndexDamaged)));
@@ -238,7 +238,7 @@ const BLOCKS: u64 = (1 << 28) / SCALE as u64;
 
 #[test]
 fn a_volume_that_was_written_in_large_requests_has_a_small_index() {
-    let mut dense = Dense::filled(BLOCKS, scaled_limits(SCALE, 8 << 30));
+    let mut dense = DenseStore::filled(BLOCKS, scaled_limits(SCALE, 8 << 30));
     let counters = dense.store.counters();
     let bytes_max = (3 << 29) / SCALE as u64;
     assert!(counters.index_blocks * BLOCK_BYTES as u64 <= bytes_max, "{counters:?}");
@@ -254,7 +254,7 @@ fn a_volume_that_was_written_in_large_requests_has_a_small_index() {
 #[test]
 fn random_writes_beyond_memory_cost_little_more_than_their_data_also_after_a_snapshot() {
     let limits = scaled_limits(SCALE, 1 << 30);
-    let mut dense = Dense::filled(BLOCKS, limits.clone());
+    let mut dense = DenseStore::filled(BLOCKS, limits.clone());
     let table = ViewTable::first().snapshot(Layer(1), dense.newest()).unwrap();
     dense.call(views_request(table));
     dense.overwrite(20_000_000 / SCALE as u64);

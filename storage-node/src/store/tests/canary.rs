@@ -93,8 +93,8 @@ fn without_a_planted_bug_nothing_is_caught() {
 fn exhaustive(seed: u64, planted: Planted) -> CrashRun {
     let mut run = CrashRun {
         nested_every: u64::MAX,
-        works_on_every: u64::MAX,
-        ..CrashRun::of_seed(seed)
+        resume_every: u64::MAX,
+        ..CrashRun::from_seed(seed)
     };
     run.limits.planted = planted;
     run

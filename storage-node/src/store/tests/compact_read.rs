@@ -9,7 +9,7 @@ use super::model::*;
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::{StoreLimits, StoreState};
-use crate::testing::{Cut, Prng};
+use crate::testing::{PowerCut, Prng};
 
 const BLOCKS: u32 = 400;
 
@@ -28,7 +28,7 @@ fn scattered(blocks: u64, seed: u64) -> Rig {
     for (seq, block) in (1..).zip(order) {
         rig.write(0, block, 1, seq);
     }
-    rig.pass_time();
+    rig.advance_time();
     rig
 }
 
@@ -75,7 +75,7 @@ fn what_a_read_has_found_scattered_is_in_order_for_the_next_without_being_read_a
         assert_eq!(again.1.concat(), found.1.concat());
         let reply = rig.call(compact_read(start, count, again));
         assert_eq!(moved(&reply), 0, "it is in order");
-        assert_eq!(rig.store.counters().blocks_moved_for_room, 0);
+        assert_eq!(rig.store.counters().blocks_moved_for_runs, 0);
         rig.store.check_invariants();
         assert_eq!(rig.store.space().data, u64::from(BLOCKS));
         rig = rig.reopen(true);
@@ -167,7 +167,7 @@ fn a_replica_that_is_dropped_meanwhile_leaves_nothing_behind() {
         rig.settle();
         moved(&rig.replies.remove(&ticket).expect("it ends"));
         rig.create();
-        rig.pass_time();
+        rig.advance_time();
         rig.store.check_invariants();
         assert_eq!(rig.store.space().data, 0, "after {steps} steps");
     }
@@ -189,12 +189,17 @@ fn power_cuts_while_it_is_moved_change_nothing() {
     let mut blocks = 0;
     for start in (0..BLOCKS).step_by(50) {
         let found = read(&mut rig, start, 50);
-        rig.take_moments();
+        rig.take_crash_points();
         let reply = rig.call(compact_read(start, 50, found));
         blocks += moved(&reply);
         rig.settle();
-        for moment in rig.take_moments() {
-            for cut in [Cut::AllLost, Cut::AllKept, Cut::Torn, Cut::Blocks(prng.next_u64())] {
+        for moment in rig.take_crash_points() {
+            for cut in [
+                PowerCut::AllLost,
+                PowerCut::AllKept,
+                PowerCut::Torn,
+                PowerCut::Blocks(prng.next_u64()),
+            ] {
                 cuts += 1;
                 let mut device = moment.device.clone();
                 device.power_cut_as(cut, &mut prng);

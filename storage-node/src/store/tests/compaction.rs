@@ -114,7 +114,7 @@ fn what_is_sequential_is_passed_by_without_loading_its_index() {
     for page in 0..20 {
         rig.write(page / 10, page % 10 * 256, 80, 1 + u64::from(page));
     }
-    rig.pass_time();
+    rig.advance_time();
     let before = rig.store.counters();
     let looked = round(&mut rig);
     let after = rig.store.counters();
@@ -130,7 +130,7 @@ fn a_damaged_block_stays_where_it_is_and_is_reported() {
     let seqs = fragmented(&mut rig);
     let name = range(0, 40, 1).volume_block(0);
     let at = rig.find(&content(name, version(seqs[40]))).unwrap();
-    rig.device.rot(at, 99);
+    rig.device.flip_bit(at, 99);
     let moved = round(&mut rig);
     assert_eq!((moved.moved, moved.damaged), (BLOCKS - 1, 1));
     let StoreReply::Read { blocks, bytes } = rig.read(0, 39, 3) else {
@@ -219,7 +219,7 @@ pub(super) fn move_run(limits: &StoreLimits, seed: u64, operations: u32, scatter
             write = Some((rig.submit(request.clone()), request));
         }
         if !rig.step() {
-            rig.pass_time();
+            rig.advance_time();
         }
         if let Some((ticket, request)) = write.take() {
             match rig.replies.remove(&ticket) {
@@ -266,7 +266,7 @@ pub(super) fn move_run(limits: &StoreLimits, seed: u64, operations: u32, scatter
     if found != acknowledged {
         return Err(difference(&acknowledged, &found));
     }
-    let moved_for_room = rig.store.counters().blocks_moved_for_room as u32;
+    let moved_for_room = rig.store.counters().blocks_moved_for_runs as u32;
     Ok(if scattered > 0 { moved_for_room } else { moved_blocks })
 }
 
@@ -286,7 +286,7 @@ fn a_replica_that_is_dropped_during_a_move_leaves_nothing_behind() {
         let reply = rig.replies.remove(&ticket);
         assert!(matches!(reply, Some(StoreReply::Compacted { .. })), "{reply:?}");
         rig.create();
-        rig.pass_time();
+        rig.advance_time();
         rig.store.check_invariants();
         assert_eq!(rig.store.space().data, 0, "after {steps} steps");
         let free = rig.store.space().free;

@@ -54,7 +54,7 @@ fn inspection_finds_a_block_that_two_entries_claim() {
     };
     let found = inspect(&mut rig.device, options, &mut |_| {}).damage.listed;
     let kinds: Vec<DamageKind> = found.iter().map(|found| found.kind).collect();
-    assert!(kinds.contains(&DamageKind::Double), "{found:?}");
+    assert!(kinds.contains(&DamageKind::DoubleAllocation), "{found:?}");
     assert!(kinds.contains(&DamageKind::Leak), "{found:?}");
     assert!(kinds.contains(&DamageKind::Checksum), "{found:?}");
 }

@@ -118,10 +118,10 @@ pub(crate) fn crash_run(blocks: u64, limits: &StoreLimits, seed: u64, operations
             ) && !matches!(
                 request,
                 StoreRequest::Copy {
-                    apply: cairn_proto::block::Apply::Resync(_),
+                    apply: cairn_proto::block::ApplyMode::Resync(_),
                     ..
                 } | StoreRequest::CopyHole {
-                    apply: cairn_proto::block::Apply::Resync(_),
+                    apply: cairn_proto::block::ApplyMode::Resync(_),
                     ..
                 }
             )
@@ -131,7 +131,7 @@ pub(crate) fn crash_run(blocks: u64, limits: &StoreLimits, seed: u64, operations
             let ticket = rig.submit(request.clone());
             history.open.push((ticket, request));
         } else if !rig.step() {
-            rig.pass_time();
+            rig.advance_time();
         }
         history.take_replies(&mut rig)?;
         cuts += 1;

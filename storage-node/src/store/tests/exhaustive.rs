@@ -8,8 +8,8 @@ fn short(seed: u64) -> CrashRun {
         requests: 120,
         torn: 1,
         nested_every: 60,
-        works_on_every: 20,
-        ..CrashRun::of_seed(seed)
+        resume_every: 20,
+        ..CrashRun::from_seed(seed)
     }
 }
 
@@ -25,7 +25,7 @@ fn power_cut_at_any_operation_loses_nothing_and_brings_nothing_back() {
     assert!(totals.checkpoints >= 3 && totals.nested > 100, "{totals:?}");
     assert!(totals.moved > 0 && totals.buffered > 0, "{totals:?}");
     // With completion and acknowledgement, there are more moments than operations that change something.
-    assert!(totals.moments > totals.commits * 3, "{totals:?}");
+    assert!(totals.crash_points > totals.commits * 3, "{totals:?}");
 }
 
 #[test]

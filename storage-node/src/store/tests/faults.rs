@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_proto::block::{Apply, Content};
+use cairn_proto::block::{ApplyMode, Content};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
@@ -28,7 +28,7 @@ fn a_rotten_block_is_reported_and_its_neighbours_are_read() {
     rig.create();
     rig.write(0, 0, 5, 1);
     let at = place_of(&rig, 0, 2, 1);
-    rig.device.rot(at, 77);
+    rig.device.flip_bit(at, 77);
     let StoreReply::Read { blocks, bytes } = rig.read(0, 0, 5) else {
         panic!("the others can be read")
     };
@@ -49,7 +49,7 @@ fn a_copy_of_the_same_version_mends_what_was_found_damaged_and_nothing_else() {
     rig.create();
     rig.write(0, 0, 3, 1);
     let at = place_of(&rig, 0, 1, 1);
-    rig.device.rot(at, 77);
+    rig.device.flip_bit(at, 77);
     let copy = |rig: &mut Rig| {
         let bytes = contents(range(0, 0, 3), version(1));
         let checksums = range_checksums(GROUP.volume, range(0, 0, 3), &bytes);
@@ -63,7 +63,7 @@ fn a_copy_of_the_same_version_mends_what_was_found_damaged_and_nothing_else() {
             range: range(0, 0, 3),
             blocks: checksums.into_iter().map(state).collect(),
             bytes: BlockBuf::copied_from(&bytes).freeze(),
-            apply: Apply::IfNewer,
+            apply: ApplyMode::IfNewer,
         })
     };
     let written = rig.store.counters().blocks_written;
@@ -186,9 +186,9 @@ fn rot_in_a_confirmed_batch_is_reported_and_nothing_older_comes_back() {
     rig.create();
     rig.write(0, 0, 2, 1);
     rig.write(0, 0, 2, 2);
-    rig.pass_time();
+    rig.advance_time();
     let at = place_of(&rig, 0, 1, 2);
-    rig.device.rot(at, 5);
+    rig.device.flip_bit(at, 5);
     rig = rig.reopen(true);
     rig.settle();
     let StoreReply::Read { blocks, .. } = rig.read(0, 0, 2) else {
@@ -214,7 +214,7 @@ fn a_last_batch_that_can_not_be_read_is_kept_and_its_damage_reported() {
     assert_eq!(rig.store.recovered_seq(), commit, "it may have been acknowledged");
     rig.store.check_invariants();
     // The sector comes back with something else, as sectors do.
-    rig.device.rot(bad, 9);
+    rig.device.flip_bit(bad, 9);
     for _ in 0..2 {
         let StoreReply::Read { blocks, bytes } = rig.read(0, 0, 3) else {
             panic!("the others can be read")
@@ -245,10 +245,10 @@ fn damage_to_any_one_block_of_the_newest_checkpoint_loses_nothing() {
             assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
             model.apply(&request);
         }
-        rig.pass_time();
+        rig.advance_time();
         for bad in newest_checkpoint(&rig.device) {
             let mut device = rig.device.clone();
-            device.rot(bad, prng.below(32768) as usize);
+            device.flip_bit(bad, prng.below(32768) as usize);
             let mut other = Rig::opening(device, StoreLimits::tiny(), seed);
             other.settle();
             assert_eq!(other.store.state(), StoreState::Open, "{bad}");
@@ -513,7 +513,7 @@ fn blocks_whose_index_page_is_rotten_are_neither_read_nor_written_and_the_others
     let page = (4..1023)
         .map(DeviceBlock)
         .find(|at| has_page_with(rig.device.peek(*at), 1));
-    rig.device.rot(page.expect("it was written by a checkpoint"), 3);
+    rig.device.flip_bit(page.expect("it was written by a checkpoint"), 3);
     for round in 0..2 {
         let damaged = |reply| matches!(reply, StoreReply::Failed(StoreError::IndexDamaged));
         assert!(damaged(rig.read(0, 0, 1)), "round {round}");

@@ -196,7 +196,7 @@ fn nearly_full(blocks: u64, left: usize, limits: StoreLimits) -> Rig {
     engine.cx.space.page_in_all();
     let allocator = &mut engine.cx.space.allocator;
     let mut runs = Vec::new();
-    while let Some(run) = allocator.take_run(1024) {
+    while let Some(run) = allocator.allocate_run(1024) {
         runs.push(run);
     }
     runs.retain(|run| run.count > 1);

@@ -1,6 +1,6 @@
 //! The index beside its memory: leaves that come and go, checkpoints in small steps, long discards.
 
-use cairn_proto::block::{Apply, BlockState, Content};
+use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -169,12 +169,12 @@ fn a_batch_that_empties_a_leaf_may_write_to_its_range() {
     rig.submit(StoreRequest::CopyHole {
         group: GROUP,
         layer: Layer(0),
-        range: BlockRange::whole(ChunkIndex(last)),
+        range: BlockRange::full_chunk(ChunkIndex(last)),
         block: BlockState {
             content: Content::Absent,
             version: Version::ZERO,
         },
-        apply: Apply::Resync(Generation::new(2).unwrap()),
+        apply: ApplyMode::Resync(Generation::new(2).unwrap()),
     });
     rig.submit(write_request(next, 0, 2, 1));
     let is_in_memory = |rig: &Rig, chunk| {
@@ -341,7 +341,7 @@ fn a_rotten_leaf_makes_its_chunks_damaged_until_the_replica_is_dropped_and_no_ot
     let mut in_all = 0;
     for leaf in leaf_blocks(&leaves()) {
         let mut rig = leaves();
-        rig.device.rot(leaf, 200);
+        rig.device.flip_bit(leaf, 200);
         rig = rig.reopen(true);
         let mut damaged = Vec::new();
         for round in 0..3 {

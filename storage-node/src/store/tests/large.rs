@@ -16,7 +16,7 @@ use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::limits::MAP_PAGE_BLOCKS;
 use crate::store::{Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket};
-use crate::testing::{Cut, Prng};
+use crate::testing::{PowerCut, Prng};
 
 const BLOCKS: u64 = 1 << 35;
 const GEOMETRY: DiskGeometry = DiskGeometry {
@@ -66,16 +66,16 @@ fn what_is_written_near_the_end_survives_power_cuts() {
     rig.settle();
     rig.create();
     rig.write(0, 0, 8, 1);
-    rig.take_moments();
+    rig.take_crash_points();
     let mut prng = Prng::new(1);
     let mut cuts = 0;
     for seq in 2..6 {
         let StoreReply::Durable { commit, .. } = rig.write(0, seq as u32 * 8 - 8, 8, seq) else {
             panic!("there is space")
         };
-        for mut moment in rig.take_moments() {
+        for mut moment in rig.take_crash_points() {
             cuts += 1;
-            let cut = [Cut::AllLost, Cut::Torn][cuts % 2];
+            let cut = [PowerCut::AllLost, PowerCut::Torn][cuts % 2];
             moment.device.power_cut_as(cut, &mut prng);
             let mut again = Rig::opening(moment.device, limits.clone(), 1);
             again.settle();
@@ -161,7 +161,9 @@ fn a_device_with_data_in_every_page_of_its_map_opens_and_writes_at_a_bounded_cos
     let places: Vec<u64> = (MAP_PAGE_BLOCKS + 9..BLOCKS)
         .step_by(MAP_PAGE_BLOCKS as usize)
         .collect();
-    places.iter().for_each(|place| assert!(space.allocator.take(*place)));
+    places
+        .iter()
+        .for_each(|place| assert!(space.allocator.allocate(*place)));
     space.mark_data(&places, true);
     rig.checkpoint();
     let mut rig = rig.reopen(true);

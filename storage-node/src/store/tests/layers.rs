@@ -27,7 +27,7 @@ fn write_to(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> St
             checksums: range_checksums(group.volume, range, &bytes),
             bytes,
         },
-        puts_back: false,
+        is_undo: false,
     }
 }
 

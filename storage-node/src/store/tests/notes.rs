@@ -5,9 +5,13 @@ use cairn_proto::ids::{ClusterIncarnation, Epoch, Generation, Revision, VolumeId
 use super::full::fill;
 use super::rig::*;
 use crate::store::limits::NOTE_BYTES_MAX;
-use crate::store::{Note, StoreError, StoreLimits, StoreReply, StoreRequest, Subject};
+use crate::store::{Note, NoteSubject, StoreError, StoreLimits, StoreReply, StoreRequest};
 
-const SUBJECTS: [Subject; 3] = [Subject::Cluster, Subject::Volume(GROUP.volume), Subject::Group(GROUP)];
+const SUBJECTS: [NoteSubject; 3] = [
+    NoteSubject::Cluster,
+    NoteSubject::Volume(GROUP.volume),
+    NoteSubject::Group(GROUP),
+];
 
 fn note(incarnation: u64, bytes: usize) -> Note {
     Note {
@@ -17,19 +21,19 @@ fn note(incarnation: u64, bytes: usize) -> Note {
     }
 }
 
-fn keep(rig: &mut Rig, subject: Subject, note: Note) -> StoreReply {
-    if let Subject::Volume(volume) = subject {
+fn keep(rig: &mut Rig, subject: NoteSubject, note: Note) -> StoreReply {
+    if let NoteSubject::Volume(volume) = subject {
         let generation = Generation::new(1).unwrap();
         rig.call(StoreRequest::Seal { volume, generation });
     }
     rig.call(match subject {
-        Subject::Group(group) => StoreRequest::CreateReplica {
+        NoteSubject::Group(group) => StoreRequest::CreateReplica {
             group,
             role: 1,
             epoch: Epoch(1),
             config: note,
         },
-        _ => StoreRequest::KeepNote { subject, note },
+        _ => StoreRequest::PutNote { subject, note },
     })
 }
 
@@ -58,8 +62,8 @@ fn the_newest_note_stays_as_long_as_its_subject() {
         epoch: Epoch(1),
     });
     assert_eq!(kept(&rig), [Some(3), Some(3), None]);
-    rig.call(StoreRequest::ForgetSeal { volume: GROUP.volume });
-    rig.call(StoreRequest::KeepNote {
+    rig.call(StoreRequest::RemoveSeal { volume: GROUP.volume });
+    rig.call(StoreRequest::PutNote {
         subject: SUBJECTS[1],
         note: note(5, 1),
     });
@@ -78,7 +82,7 @@ fn a_full_device_refuses_notes_of_new_volumes_before_those_of_old_ones() {
     }
     fill(&mut rig, 0, 1);
     let is_refused = |id: &u64| {
-        let reply = keep(&mut rig, Subject::Volume(VolumeId(1000 + id)), note(1, 2100));
+        let reply = keep(&mut rig, NoteSubject::Volume(VolumeId(1000 + id)), note(1, 2100));
         matches!(reply, StoreReply::Failed(StoreError::NoSpace))
     };
     assert!((0..100).find(is_refused).is_some_and(|taken| taken > 10));

@@ -20,7 +20,7 @@ fn a_long_log_is_read_ahead_and_index_pages_for_many_batches_together() {
         // All over some chunks, one block a batch.
         rig.write(i % 4, i * 37 % 16384, 1, u64::from(i) + 1);
     }
-    rig.pass_time();
+    rig.advance_time();
     let log_blocks = u64::from(writes) * 2;
     assert!(rig.store.counters().batches > u64::from(writes));
     let mut rig = rig.reopen(true);
@@ -57,7 +57,7 @@ fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
         range: range(chunk, 0, 1),
         version: version(seq),
         content: WriteContent::Discard,
-        puts_back: false,
+        is_undo: false,
     };
     for group in [GROUP, other] {
         rig.call(StoreRequest::CreateReplica {
@@ -135,7 +135,7 @@ fn record_in_flight(rig: &Rig) -> (DeviceBlock, [u8; BLOCK_BYTES]) {
 /// Power is cut, and leaves this of the block.
 fn left(rig: &Rig, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) -> MemoryDevice {
     let mut device = rig.device.clone();
-    device.power_cut_as(crate::testing::Cut::AllLost, &mut crate::testing::Prng::new(1));
+    device.power_cut_as(crate::testing::PowerCut::AllLost, &mut crate::testing::Prng::new(1));
     device.poke(at, content);
     device
 }
@@ -148,7 +148,7 @@ fn a_torn_record_that_the_end_of_recovery_has_made_whole_is_a_batch_in_flight_as
     rig.create();
     let reply = rig.write(0, 0, 1, 1);
     assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
-    rig.pass_time();
+    rig.advance_time();
     let acknowledged = rig.store.commit_seq();
     rig.submit(hole_request(0, 0, 1, 2, WriteContent::Zero));
     let (at, record) = record_in_flight(&rig);

@@ -5,7 +5,7 @@ use cairn_proto::disk::DeviceBlock;
 use super::model::*;
 use super::rig::*;
 use crate::store::inspect::{DamageKind, InspectOptions, inspect};
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::map::{MapPage, MapPointer};
 use crate::store::{StoreLimits, StoreReply, StoreState};
 
 const BLOCKS: u64 = 16_000;
@@ -135,12 +135,14 @@ fn a_checkpoint_writes_no_page_of_the_map_for_a_few_blocks_that_were_given_back(
 }
 
 /// A device with a page that opening does not read.
-fn with_page_away() -> (Rig, MapHome) {
+fn with_page_away() -> (Rig, MapPointer) {
     let mut rig = filled(limits());
     overwrite(&mut rig, 2..200);
     let mut rig = reopened(rig);
     let map = rig.engine().cx.space.map();
-    let away = map.homes(MapPage(30)).find(|(page, _)| !map.resident().contains(page));
+    let away = map
+        .pointers(MapPage(30))
+        .find(|(page, _)| !map.resident().contains(page));
     let (_, home) = away.expect("most are not in memory");
     (rig, home)
 }
@@ -148,7 +150,7 @@ fn with_page_away() -> (Rig, MapHome) {
 #[test]
 fn a_damaged_copy_of_a_page_is_found_when_it_is_loaded_and_written_anew() {
     let (mut rig, home) = with_page_away();
-    rig.device.rot(DeviceBlock(home.places[0]), 77);
+    rig.device.flip_bit(DeviceBlock(home.places[0]), 77);
     assert_eq!(damage(&mut rig), [DamageKind::MapPage]);
     overwrite(&mut rig, 200..600);
     assert_eq!((rig.store.counters().map_copies_damaged, damage(&mut rig)), (1, vec![]));
@@ -159,7 +161,7 @@ fn a_page_that_is_lost_costs_its_free_blocks_and_no_data() {
     let (mut rig, home) = with_page_away();
     home.places
         .iter()
-        .for_each(|place| rig.device.rot(DeviceBlock(*place), 77));
+        .for_each(|place| rig.device.flip_bit(DeviceBlock(*place), 77));
     overwrite(&mut rig, 200..600);
     assert_eq!(rig.store.counters().map_copies_damaged, 2);
     let orphans = rig.store.space().data - u64::from(DATA);

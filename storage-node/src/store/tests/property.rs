@@ -43,7 +43,7 @@ impl Story {
             zero_ahead: prng.chance(1, 4),
             ..StoreLimits::tiny()
         };
-        limits.takes_room = limits.zero_ahead;
+        limits.preallocates = limits.zero_ahead;
         if seed % 2 == 1 {
             (limits.map_page_blocks, limits.map_pages_resident) = (64, 2);
         }
@@ -114,7 +114,7 @@ impl Story {
     /// Flips a bit of some block of data. What holds it must be reported damaged, if it still matters.
     fn rot(&mut self) {
         // Damage to a batch that nothing confirms yet can't be told from a batch that was being written.
-        self.rig.pass_time();
+        self.rig.advance_time();
         let blocks = self.rig.device.geometry().blocks;
         let from = self.prng.below(blocks);
         let is_data = |block: &[u8; BLOCK_BYTES]| block[..16] != [0; 16] && block[16..] == block[..BLOCK_BYTES - 16];
@@ -125,7 +125,7 @@ impl Story {
         self.broken.insert((word(0), word(8)));
         self.rig
             .device
-            .rot(at, self.prng.below(BLOCK_BYTES as u64 * 8) as usize);
+            .flip_bit(at, self.prng.below(BLOCK_BYTES as u64 * 8) as usize);
     }
 
     /// Reads fail while a range is read: it fails, or says which blocks can't be read; then all is as before.
@@ -133,7 +133,7 @@ impl Story {
         let chunk = self.prng.below(2) as u32 * 3;
         let start = self.prng.below(100) as u32;
         let layer = self.model.views().head();
-        let shown = self.model.shown(layer);
+        let shown = self.model.visible_blocks(layer);
         let ticket = self.rig.submit(StoreRequest::Read {
             group: GROUP,
             layer,
@@ -275,7 +275,7 @@ impl Story {
         let is_new = |state: &BlockState| state.version > above || state.content == Content::Damaged;
         let new = all.into_iter().filter(|(_, state)| is_new(state)).collect();
         assert_eq!(listed, new, "above {above}");
-        self.listed_in_part += u64::from(self.rig.store.knows_recent(GROUP, above));
+        self.listed_in_part += u64::from(self.rig.store.recent_covers(GROUP, above));
     }
 
     /// Each block that is listed. A run of data tells no checksum but that of its first block.

@@ -1,13 +1,13 @@
 //! Lists of what is new: from the list of recent changes, and by a walk where that does not reach.
 
-use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
+use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::planted::Planted;
 
 use super::rig::*;
 use crate::store::api::{StoreReply, StoreRequest, WriteContent};
-use crate::store::index::recent::Recent;
+use crate::store::index::recent::RecentChanges;
 use crate::store::limits::{COLLECT_LOADS_MAX, RECENT_CHUNK_CHANGES_MAX};
 use crate::store::{Inner, MemoryShare, StoreLimits};
 use crate::testing::Prng;
@@ -73,7 +73,7 @@ fn loads(rig: &Rig) -> u64 {
     counters.index_loads + counters.leaf_loads
 }
 
-fn swap_recent(rig: &mut Rig, recent: Recent) -> Recent {
+fn swap_recent(rig: &mut Rig, recent: RecentChanges) -> RecentChanges {
     let Inner::Running(engine) = &mut rig.store.inner else {
         panic!("it is open")
     };
@@ -90,7 +90,7 @@ fn reopened(rig: Rig) -> Rig {
 fn keep_stable(rig: &mut Rig, seq: u64) {
     rig.store.note_stable(rig.now, GROUP, version(seq));
     while rig.store.poll_timeout().is_some() {
-        rig.pass_time();
+        rig.advance_time();
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
         if rig.store.replica_of(GROUP).is_none() || rig.store.is_index_lost(GROUP) {
             continue;
         }
-        known += u32::from(rig.store.knows_recent(GROUP, above));
+        known += u32::from(rig.store.recent_covers(GROUP, above));
         let from = Cursor {
             chunk: ChunkIndex(prng.below(2) as u32 * 3),
             layer: rig.store.table(GROUP.volume).map_or(Layer(0), |held| held.table.head()),
@@ -154,7 +154,7 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
         let block = from.block + prng.between(1, 600) as u32;
         let part = [(from, Cursor { block, ..from }), (Cursor::default(), Cursor::END)][prng.below(2) as usize];
         let listed = list_part(&mut rig, GROUP, part, above, prng.between(1, 600) as usize);
-        let recent = swap_recent(&mut rig, Recent::knowing_nothing(&limits, GROUP));
+        let recent = swap_recent(&mut rig, RecentChanges::without_coverage(&limits, GROUP));
         let walked = list_part(&mut rig, GROUP, part, above, 50);
         swap_recent(&mut rig, recent);
         let differs = (0..=listed.len()).find(|at| listed.get(*at) != walked.get(*at));
@@ -273,7 +273,7 @@ fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
                 range: range(seq as u32, 0, 256),
                 version: version(seq),
                 content: WriteContent::Zero,
-                puts_back: false,
+                is_undo: false,
             });
         }
         rig.store.note_stable(rig.now, group, version(2));
@@ -284,9 +284,9 @@ fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
     }
     let mut rig = reopened(rig);
     assert!(rig.store.counters().recent_changes <= 4096);
-    assert!(rig.store.knows_recent(GROUP, version(10_000)) && !rig.store.knows_recent(GROUP, version(7000)));
+    assert!(rig.store.recent_covers(GROUP, version(10_000)) && !rig.store.recent_covers(GROUP, version(7000)));
     for group in idle {
-        assert!(rig.store.knows_recent(group, version(2)), "{group}");
+        assert!(rig.store.recent_covers(group, version(2)), "{group}");
         let runs = list_part(&mut rig, group, (Cursor::default(), Cursor::END), version(2), 10);
         assert_eq!(seqs(&runs), [3]);
     }
@@ -300,9 +300,9 @@ fn a_rotten_block_of_the_list_costs_a_walk_and_nothing_else() {
     let blocks: Vec<_> = blocks
         .filter(|at| rig.device.peek(*at).starts_with(b"CAIRNCHG"))
         .collect();
-    blocks.into_iter().for_each(|at| rig.device.rot(at, 20));
+    blocks.into_iter().for_each(|at| rig.device.flip_bit(at, 20));
     let mut rig = reopened(rig);
-    assert!(!rig.store.knows_recent(GROUP, version(90)) && rig.store.knows_recent(GROUP, version(100)));
+    assert!(!rig.store.recent_covers(GROUP, version(90)) && rig.store.recent_covers(GROUP, version(100)));
     assert_eq!(rig.store.stables().collect::<Vec<_>>(), [(GROUP, version(90))]);
     assert_eq!(seqs(&list(&mut rig, version(90))), (91..=100).collect::<Vec<_>>());
 }
@@ -318,7 +318,7 @@ fn a_copy_that_replaces_a_newer_block_shows_in_the_list() {
             content: Content::Zero,
             version: version(1),
         },
-        apply: Apply::Resync(Generation::new(2).unwrap()),
+        apply: ApplyMode::Resync(Generation::new(2).unwrap()),
     });
     assert_eq!(seqs(&list(&mut rig, version(1))), [2]);
 }
@@ -419,7 +419,7 @@ fn an_idle_store_gives_memory_back_when_its_share_falls_and_uses_more_when_it_ri
     let all = rig.store.counters().index_bytes_resident;
     rig.store.set_memory(rig.now, share(all as usize / 4));
     while rig.store.poll_timeout().is_some() {
-        rig.pass_time();
+        rig.advance_time();
     }
     assert!(rig.store.counters().index_bytes_resident < all / 3);
     rig.store.set_memory(rig.now, share(1 << 30));

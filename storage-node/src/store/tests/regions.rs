@@ -10,7 +10,7 @@ use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::index::chunk::ChunkKey;
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
-use crate::testing::{Cut, Prng};
+use crate::testing::{PowerCut, Prng};
 
 fn limits() -> StoreLimits {
     StoreLimits {
@@ -52,7 +52,7 @@ fn scattered(rig: &mut Rig, blocks: u32) {
         let block = rig.prng.below(blocks.into()) as u32;
         rig.write(0, block, 1, seq);
     }
-    rig.pass_time();
+    rig.advance_time();
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn room_is_made_where_free_space_is_scattered() {
         let after = extents(&rig, data);
         let words = format!("{} extents before, {after} after, {moved:?}, {counters:?}", before.0);
         assert!(before.0 > data as usize / 2, "{words}");
-        assert!(counters.blocks_moved_for_room > 0 && !moved.is_full, "{words}");
+        assert!(counters.blocks_moved_for_runs > 0 && !moved.is_full, "{words}");
         assert!(after < data as usize / 16, "{words}");
         rig.store.check_invariants();
         assert_eq!(rig.store.space().data, u64::from(data));
@@ -86,7 +86,7 @@ fn what_is_known_to_be_damaged_stays_known_while_room_is_made() {
     let mut rig = Rig::new(1200, limits(), 2);
     scattered(&mut rig, 512);
     for place in places(&rig, 512).into_iter().step_by(16) {
-        rig.device.rot(DeviceBlock(place), 3);
+        rig.device.flip_bit(DeviceBlock(place), 3);
     }
     for start in [0, 256] {
         rig.read(0, start, 256);
@@ -101,7 +101,7 @@ fn what_is_known_to_be_damaged_stays_known_while_room_is_made() {
         assert_eq!(rig.store.damage().collect::<Vec<_>>(), known);
         from = next;
     }
-    assert!(rig.store.counters().blocks_moved_for_room > 0);
+    assert!(rig.store.counters().blocks_moved_for_runs > 0);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_device_is_not_full_any_earlier_while_room_is_made() {
                 from: ScrubCursor::START,
             });
         }
-        let moved_for_room = rig.store.counters().blocks_moved_for_room;
+        let moved_for_room = rig.store.counters().blocks_moved_for_runs;
         let mut block = 500;
         loop {
             match rig.write(0, block, 1, 100_000) {
@@ -175,10 +175,10 @@ fn power_cuts_while_room_is_made_change_nothing() {
     loop {
         let ticket = rig.submit(StoreRequest::Compact { from });
         rig.settle();
-        for moment in rig.take_moments() {
+        for moment in rig.take_crash_points() {
             cuts += 1;
             let mut device = moment.device;
-            let cut = [Cut::AllLost, Cut::AllKept, Cut::Torn, Cut::Torn][cuts % 4];
+            let cut = [PowerCut::AllLost, PowerCut::AllKept, PowerCut::Torn, PowerCut::Torn][cuts % 4];
             device.power_cut_as(cut, &mut prng);
             let mut again = Rig::opening(device, limits(), 1);
             again.settle();
@@ -193,6 +193,6 @@ fn power_cuts_while_room_is_made_change_nothing() {
         let Some(next) = next else { break };
         from = next;
     }
-    let moved_for_room = rig.store.counters().blocks_moved_for_room;
+    let moved_for_room = rig.store.counters().blocks_moved_for_runs;
     assert!(moved_for_room > 0 && cuts > 200, "{moved_for_room} blocks, {cuts} cuts");
 }

@@ -1,6 +1,6 @@
 //! What tests of the store share: see [`crate::testing::store`].
 
-use cairn_proto::block::{Apply, Content};
+use cairn_proto::block::{ApplyMode, Content};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
@@ -8,7 +8,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 
 use crate::store::StoreLimits;
 use crate::store::api::{BlockState, StoreReply, StoreRequest, WriteContent};
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::map::{MapPage, MapPointer};
 pub(crate) use crate::testing::store::content::*;
 pub(crate) use crate::testing::store::rig::*;
 
@@ -29,7 +29,7 @@ impl Rig {
 
     /// Begins a checkpoint, and completes all operations.
     pub(crate) fn checkpoint(&mut self) {
-        self.engine().checkpoints.want_for_space();
+        self.engine().checkpoints.request_for_space();
         self.store.handle_timeout(self.now);
         self.take_actions();
         self.settle();
@@ -85,7 +85,7 @@ pub(crate) fn hole_request(chunk: u32, start: u32, blocks: u32, seq: u64, conten
         range: range(chunk, start, blocks),
         version: version(seq),
         content,
-        puts_back: false,
+        is_undo: false,
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn copy_request(chunk: u32, start: u32, blocks: u32, seq: u64) -> Sto
             .map(state)
             .collect(),
         bytes,
-        apply: Apply::IfNewer,
+        apply: ApplyMode::IfNewer,
     }
 }
 
@@ -120,21 +120,21 @@ pub(crate) fn read_request(chunk: u32, start: u32, blocks: u32) -> StoreRequest 
 }
 
 /// Where the last checkpoint has the blocks of the free-space map: whole pages, then its journal.
-pub(crate) fn map_homes(rig: &Rig) -> Vec<MapHome> {
+pub(crate) fn map_homes(rig: &Rig) -> Vec<MapPointer> {
     let engine = rig.store.engine().expect("it is open");
-    let homes = engine.cx.space.map().homes(MapPage(0));
+    let homes = engine.cx.space.map().pointers(MapPage(0));
     homes.map(|(_, home)| home).collect()
 }
 
 pub(crate) fn views_request(table: ViewTable) -> StoreRequest {
-    StoreRequest::Views {
+    StoreRequest::SetViews {
         volume: GROUP.volume,
         table: StampedTable {
             proof: Default::default(),
             table,
             ..Default::default()
         },
-        whole: Vec::new(),
+        synced_through: Vec::new(),
         wants_checkpoint: false,
     }
 }

@@ -13,7 +13,7 @@ const BLOCKS: u64 = 8192;
 
 fn limits() -> StoreLimits {
     StoreLimits {
-        takes_room: true,
+        preallocates: true,
         zero_ahead: true,
         overwrite_reserve_blocks: 64,
         ..StoreLimits::tiny()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content};
+use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
 use cairn_proto::ids::{DeviceUuid, Epoch, Layer, Version};
@@ -18,7 +18,7 @@ use crate::store::format::superblock::{CHECKPOINT_PLACES, Superblock};
 use crate::store::inspect::{DamageList, InspectOptions, inspect};
 use crate::store::limits::MAP_PAGE_BLOCKS;
 use crate::store::{Inner, OpenError, StoreLimits, StoreState};
-use crate::testing::{Cut, Fault, MemoryDevice, Prng};
+use crate::testing::{Fault, MemoryDevice, PowerCut, Prng};
 
 /// Blocks of the test devices.
 const BLOCKS: u64 = 700;
@@ -101,7 +101,7 @@ fn apart(one: &StoreRequest, other: &StoreRequest) -> bool {
 
 /// An idle store's device.
 fn image(name: &'static str, rig: &mut Rig, model: &Model) -> Image {
-    rig.pass_time();
+    rig.advance_time();
     Image {
         name,
         device: rig.device.clone(),
@@ -167,7 +167,7 @@ fn zero_copy(i: u32, round: u64) -> StoreRequest {
         range,
         blocks: vec![BlockState { content, version }; 30],
         bytes: Bytes::new(),
-        apply: Apply::IfNewer,
+        apply: ApplyMode::IfNewer,
     }
 }
 
@@ -310,7 +310,7 @@ fn a_flipped_bit_in_any_block_is_survived_or_reported() {
             // Where headers and the first entries are, and anywhere.
             for bit in [prng.below(200 * 8), prng.below(4096 * 8)] {
                 let mut device = image.device.clone();
-                device.rot(at, bit as usize);
+                device.flip_bit(at, bit as usize);
                 examine(format!("bit {bit} of {at}"), device);
             }
         }
@@ -397,7 +397,7 @@ fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
         for place in Superblock::copies(BLOCKS) {
             for damage in 0..4 {
                 match damage {
-                    0 => device.rot(place, 100),
+                    0 => device.flip_bit(place, 100),
                     1 => device.poke(place, &[0; BLOCK_BYTES]),
                     // Another copy landed here.
                     2 => device.poke(place, good.peek(DeviceBlock((place.0 + 1) % 2))),
@@ -407,7 +407,7 @@ fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
                 let rig = open_whole(device, &image, unreadable);
                 let counters = rig.store.counters();
                 assert_eq!(
-                    (counters.superblocks_damaged, counters.superblocks_mended),
+                    (counters.superblocks_damaged, counters.superblocks_repaired),
                     (1, 1),
                     "{place}"
                 );
@@ -417,7 +417,7 @@ fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
             }
         }
         let counters = open_whole(device, &image, |_| false).store.counters();
-        assert_eq!((counters.superblocks_damaged, counters.superblocks_mended), (0, 0));
+        assert_eq!((counters.superblocks_damaged, counters.superblocks_repaired), (0, 0));
     }
 }
 
@@ -425,10 +425,10 @@ fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
 fn a_superblock_copy_that_can_not_be_written_stops_nothing() {
     let image = &images()[1];
     let mut device = image.device.clone();
-    device.rot(DeviceBlock(1), 3);
+    device.flip_bit(DeviceBlock(1), 3);
     let mut rig = open_whole(device, image, |op| matches!(op, DiskOp::Write { at, .. } if at.0 == 1));
     let counters = rig.store.counters();
-    assert_eq!((counters.superblocks_damaged, counters.superblocks_mended), (1, 0));
+    assert_eq!((counters.superblocks_damaged, counters.superblocks_repaired), (1, 0));
     assert!(matches!(rig.write(1, 0, 3, 1), StoreReply::Durable { .. }));
     assert_eq!(rig.store.state(), StoreState::Open);
 }
@@ -446,10 +446,10 @@ fn the_copy_at_the_end_of_what_is_used_is_mended_on_a_device_that_has_grown() {
         blocks.for_each(|at| device.poke(at, image.device.peek(at)));
         let last = DeviceBlock(BLOCKS - 1);
         if damaged {
-            device.rot(last, 9);
+            device.flip_bit(last, 9);
         }
         let rig = open_whole(device, image, |_| false);
-        assert_eq!(rig.store.counters().superblocks_mended, u64::from(damaged));
+        assert_eq!(rig.store.counters().superblocks_repaired, u64::from(damaged));
         assert_eq!(rig.device.peek(last), image.device.peek(last));
     }
 }
@@ -473,7 +473,7 @@ fn a_device_that_has_grown_over_another_one_is_itself() {
         device.poke(last, other.encode()[..].try_into().unwrap());
         let inspection = inspect(&mut device.clone(), InspectOptions::default(), &mut |_| {});
         let rig = open_whole(device, image, |_| false);
-        assert_eq!(rig.store.counters().superblocks_mended, 0);
+        assert_eq!(rig.store.counters().superblocks_repaired, 0);
         assert_eq!(inspection.damage, DamageList::default());
     }
 }
@@ -485,7 +485,7 @@ fn one_of_two_checkpoints_is_enough_whether_the_other_is_rotten_or_can_not_be_re
         for readable in [true, false] {
             let mut device = image.device.clone();
             if readable {
-                device.rot(place, 8 * 50);
+                device.flip_bit(place, 8 * 50);
             }
             let rig = open_whole(device, image, |op| !readable && reads(op, place));
             assert_eq!(rig.store.counters().checkpoints_damaged, 1, "{place}");
@@ -526,7 +526,7 @@ fn a_dropped_batch_whose_successor_was_lost_is_found_out() {
         let record = torn.expect("the batch is being written");
         // Its record is kept, with some of its data.
         let mut prng = Prng::new(seed);
-        rig.device.power_cut_as(Cut::Blocks(0b01_0111), &mut prng);
+        rig.device.power_cut_as(PowerCut::Blocks(0b01_0111), &mut prng);
         let mut rig = Rig::opening(rig.device, limits(), seed);
         let overwrites = |op: &DiskOp| matches!(op, DiskOp::Write { at, .. } if *at == record);
         while rig.store.state() != StoreState::Open {
@@ -596,7 +596,7 @@ fn damage_of_a_checkpoint_soon_after_opening_is_survived() {
             for readable in [true, false] {
                 let mut device = device.clone();
                 if readable {
-                    device.rot(at, 8 * 50);
+                    device.flip_bit(at, 8 * 50);
                 }
                 let rig = open_whole(device, &image, |op| !readable && reads(op, at));
                 let damaged = rig.store.counters().checkpoints_damaged;
@@ -630,7 +630,7 @@ fn damage_of_a_copy_of_a_map_page_is_survived_and_the_page_written_anew() {
         {
             let mut device = rig.device.clone();
             match damage {
-                0 => device.rot(at, 8 * 50),
+                0 => device.flip_bit(at, 8 * 50),
                 1 => lose(&mut device, at),
                 _ => {}
             }
@@ -658,7 +658,7 @@ fn no_write_has_both_copies_of_a_map_page() {
     };
     let places: Vec<u64> = (0..PAGES).map(|page| page * MAP_PAGE_BLOCKS + 9000).collect();
     for place in &places {
-        assert!(engine.cx.space.allocator.take(*place));
+        assert!(engine.cx.space.allocator.allocate(*place));
     }
     engine.cx.space.mark_data(&places, true);
     let map = engine.cx.space.map_mut();
@@ -682,7 +682,7 @@ fn no_write_has_both_copies_of_a_map_page() {
     let mut device = rig.device.clone();
     // One of all first copies, and one of the second.
     for (i, copies) in pages.iter().enumerate() {
-        device.rot(copies[i % 2], 8 * 700);
+        device.flip_bit(copies[i % 2], 8 * 700);
     }
     let mut rig = Rig::opening(device, limits(), 1);
     rig.settle();
@@ -737,7 +737,7 @@ fn a_write_that_goes_wrong_while_the_store_is_at_work_is_survived_or_reported() 
                 other => panic!("write {wrong}: {other:?}"),
             }
         }
-        rig.pass_time();
+        rig.advance_time();
         let words = |error| format!("write {wrong} went wrong: {error}");
         compare(&mut rig, &model, &|_| false).map_err(words).unwrap();
         rig.device.power_cut(&mut prng);

@@ -1,13 +1,13 @@
 //! The scrub: what it finds, and how a pass goes on after a restart.
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content, Cursor};
+use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor};
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Seq, Version};
 
 use super::rig::*;
 use crate::store::api::{
-    DamagedBlock, DamagedMetadata, MetadataKind, StoreError, StoreReply, StoreRequest, Why, WriteContent,
+    DamageCause, DamagedBlock, DamagedMetadata, MetadataKind, StoreError, StoreReply, StoreRequest, WriteContent,
 };
 use crate::store::format::superblock::{CHECKPOINT_PLACES, SPACE_START};
 use crate::store::limits::{MAP_PAGE_BLOCKS, SCRUB_MAP_PAGES_MAX};
@@ -142,7 +142,7 @@ fn a_pass_checks_every_block_of_data_once_whatever_it_is_cut_into() {
 fn rot_is_found_and_a_copy_of_the_same_version_mends_it() {
     let mut rig = filled(StoreLimits::tiny());
     let at = place_of(&rig, 2, 610, 12);
-    rig.device.rot(at, 77);
+    rig.device.flip_bit(at, 77);
     let found = pass(&mut rig);
     let expected = DamagedBlock {
         group: GROUP,
@@ -150,7 +150,7 @@ fn rot_is_found_and_a_copy_of_the_same_version_mends_it() {
         chunk: ChunkIndex(2),
         block: 610,
         version: version(12),
-        why: Why::Mismatch,
+        cause: DamageCause::Mismatch,
     };
     assert_eq!((found.damaged, found.metadata), (vec![expected], vec![]));
     assert_eq!(rig.store.counters().blocks_damaged, 1);
@@ -199,7 +199,7 @@ fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
         range: at,
         blocks: vec![lost; 2],
         bytes: Bytes::new(),
-        apply: Apply::IfNewer,
+        apply: ApplyMode::IfNewer,
     });
     // From the log, and from a checkpoint.
     for writes in [0, 200] {
@@ -212,7 +212,7 @@ fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
     assert_eq!(states(&mut rig), [(true, version(50)); 2], "not an older version");
     let found = pass(&mut rig).damaged;
     assert!(
-        found.len() == 2 && found.iter().all(|found| found.why == Why::Lost),
+        found.len() == 2 && found.iter().all(|found| found.cause == DamageCause::Lost),
         "{found:?}"
     );
     rig.call(copy_request(2, 610, 1, 50));
@@ -237,7 +237,7 @@ fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
         range: at,
         blocks: vec![lost; 2],
         bytes: Bytes::new(),
-        apply: Apply::IfNewer,
+        apply: ApplyMode::IfNewer,
     });
     let volume = GROUP.volume;
     let generation = version(1).generation();
@@ -273,7 +273,7 @@ fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
     // The next holder compares everything, the one after it what is new.
     assert!(list(&mut rig, Version::ZERO).contains(&(at, true)));
     let later = Version::new(Generation::new(2).unwrap(), Seq::MAX);
-    assert!(rig.store.knows_recent(GROUP, later));
+    assert!(rig.store.recent_covers(GROUP, later));
     assert_eq!(list(&mut rig, later), [(at, true)]);
 }
 
@@ -288,7 +288,7 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
     let mut rig = filled(StoreLimits::tiny());
     for block in [610, 611, 613] {
         let at = place_of(&rig, 2, block, 12);
-        rig.device.rot(at, 77);
+        rig.device.flip_bit(at, 77);
     }
     assert!(damage(&rig).is_empty());
     assert_eq!(pass(&mut rig).damaged.len(), 3);
@@ -348,10 +348,10 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
         range: range(2, 611, 1),
         version: version(90),
         content: WriteContent::Discard,
-        puts_back: false,
+        is_undo: false,
     });
     assert_eq!(damage(&rig), [(2, 613, 1)]);
-    assert_eq!(rig.store.counters().blocks_mended, 2);
+    assert_eq!(rig.store.counters().blocks_repaired, 2);
     rig.call(StoreRequest::DropReplica {
         group: GROUP,
         epoch: Epoch(1),
@@ -367,7 +367,7 @@ fn a_bad_sector_is_damage_of_its_block_alone_and_forgotten_when_it_can_be_read_a
         |op: &DiskOp| matches!(op, DiskOp::Read { at, blocks, .. } if (at.0..at.0 + u64::from(*blocks)).contains(&bad));
     let found = pass_with(&mut rig, 256, |op| hits(op).then(Fault::default));
     assert_eq!(found.blocks(), [(2, 610)]);
-    assert_eq!(found.damaged[0].why, Why::Unreadable(DiskError { errno: 5 }));
+    assert_eq!(found.damaged[0].cause, DamageCause::Unreadable(DiskError { errno: 5 }));
     assert_eq!(found.checked, rig.store.space().data);
     assert!(pass(&mut rig).is_clean());
     let written = rig.store.counters().blocks_written;
@@ -435,17 +435,17 @@ fn damage_of_any_metadata_is_found() {
         (last, MetadataKind::Superblock),
         (newest, MetadataKind::CheckpointHeader),
     ] {
-        rig.device.rot(at, 99);
+        rig.device.flip_bit(at, 99);
         let found = pass(&mut rig);
-        let named: Vec<_> = found.metadata.iter().map(|m| (m.kind, m.place, m.why)).collect();
-        assert_eq!(named, [(kind, at, Why::Mismatch)], "{found:?}");
+        let named: Vec<_> = found.metadata.iter().map(|m| (m.kind, m.place, m.cause)).collect();
+        assert_eq!(named, [(kind, at, DamageCause::Mismatch)], "{found:?}");
         assert!(found.damaged.is_empty());
         let is_superblock = kind == MetadataKind::Superblock;
-        assert_eq!(found.metadata[0].is_mended, is_superblock);
+        assert_eq!(found.metadata[0].is_repaired, is_superblock);
         if is_superblock {
             assert!(pass(&mut rig).is_clean(), "it is written anew from another copy");
         } else {
-            rig.device.rot(at, 99);
+            rig.device.flip_bit(at, 99);
         }
     }
     rig = rig.reopen(true);
@@ -460,9 +460,13 @@ fn a_damaged_copy_of_a_map_page_is_found_and_written_anew_by_the_next_checkpoint
         rig.settle();
         let home = map_homes(&rig)[0];
         let at = DeviceBlock(home.places[copy]);
-        rig.device.rot(at, 99);
+        rig.device.flip_bit(at, 99);
         let found = pass(&mut rig);
-        let named: Vec<_> = found.metadata.iter().map(|m| (m.kind, m.place, m.is_mended)).collect();
+        let named: Vec<_> = found
+            .metadata
+            .iter()
+            .map(|m| (m.kind, m.place, m.is_repaired))
+            .collect();
         assert_eq!(named, [(MetadataKind::MapPage, at, true)], "{found:?}");
         let checkpoints = rig.store.counters().checkpoints;
         for seq in 0.. {
@@ -489,7 +493,7 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
         };
         let blocks = (page * MAP_PAGE_BLOCKS).max(SPACE_START)..(page + 1) * MAP_PAGE_BLOCKS;
         for block in blocks {
-            engine.cx.space.allocator.take(block);
+            engine.cx.space.allocator.allocate(block);
         }
     }
     let map = rig.engine().cx.space.map_mut();
@@ -500,7 +504,7 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
     let homes = map_homes(&rig);
     assert!(homes.len() > 2 * SCRUB_MAP_PAGES_MAX);
     let last = DeviceBlock(homes.last().expect("some are").places[1]);
-    rig.device.rot(last, 99);
+    rig.device.flip_bit(last, 99);
     let from = ScrubCursor::START;
     let blocks_max = 1;
     let mut found = Vec::new();
@@ -531,7 +535,7 @@ fn many_pages(checkpoint_dirty_pages: usize) -> Rig {
     for page in 0..40 {
         rig.write(page / 20, page % 20 * 256, 3, 1 + u64::from(page));
     }
-    rig.pass_time();
+    rig.advance_time();
     rig
 }
 
@@ -563,19 +567,20 @@ fn rotten_index_pages(checkpoint_dirty_pages: usize) {
     let mut rig = many_pages(checkpoint_dirty_pages);
     for at in (4..rig.device.geometry().blocks).map(DeviceBlock) {
         if (1..=40).any(|seq| has_page_with(rig.device.peek(at), seq)) {
-            rig.device.rot(at, 12_345);
+            rig.device.flip_bit(at, 12_345);
         }
     }
     let found = pass(&mut rig);
     assert!(found.damaged.is_empty());
-    let (mended, lost): (Vec<DamagedMetadata>, Vec<_>) = found.metadata.iter().partition(|m| m.is_mended);
+    let (mended, lost): (Vec<DamagedMetadata>, Vec<_>) = found.metadata.iter().partition(|m| m.is_repaired);
     assert!(
         !mended.is_empty() && lost.len() > 20,
         "{} and {}",
         mended.len(),
         lost.len()
     );
-    let is_page = |m: &&DamagedMetadata| matches!(m.kind, MetadataKind::IndexPage { .. }) && m.why == Why::Mismatch;
+    let is_page =
+        |m: &&DamagedMetadata| matches!(m.kind, MetadataKind::IndexPage { .. }) && m.cause == DamageCause::Mismatch;
     assert!(found.metadata.iter().all(|m| is_page(&m)), "{found:?}");
     // After the next checkpoint the ones that were in memory are whole again, and the others still damaged.
     (0..30).for_each(|i| drop(rig.write(5, i * 256, 1, 100 + u64::from(i))));
@@ -601,6 +606,6 @@ fn a_store_that_has_stopped_writing_is_still_verified() {
     rig.submit(write_request(0, 0, 4, 99));
     while rig.step_with(|op| matches!(op, DiskOp::Write { .. }).then(Fault::default)) {}
     let at = place_of(&rig, 2, 610, 12);
-    rig.device.rot(at, 77);
+    rig.device.flip_bit(at, 77);
     assert_eq!(pass(&mut rig).blocks(), [(2, 610)]);
 }

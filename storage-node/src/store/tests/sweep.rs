@@ -55,7 +55,7 @@ fn request(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> Sto
         range,
         version,
         content,
-        puts_back: false,
+        is_undo: false,
     }
 }
 
@@ -181,7 +181,7 @@ fn check_nothing_leaks(rig: &Rig) {
             .index
             .leaves()
             .values()
-            .filter_map(|leaf| leaf.home)
+            .filter_map(|leaf| leaf.pointer)
             .map(|home| home.place),
     );
     known.extend(map_homes(rig).into_iter().flat_map(|home| home.places));
@@ -270,7 +270,7 @@ fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
     let (leaves, pages) = parts(&whole);
     for place in leaves.into_iter().chain(pages) {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place), 77);
+        device.flip_bit(DeviceBlock(place), 77);
         let mut rig = drop_group(device, |_| false);
         assert!(orphans(&rig), "block {place} was lost");
         check_content(&mut rig);
@@ -280,7 +280,10 @@ fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
             .listed
             .iter()
             .find(|damage| damage.kind == DamageKind::Leak);
-        assert!(leak.is_some_and(|leak| leak.words.contains("given back")), "{leak:?}");
+        assert!(
+            leak.is_some_and(|leak| leak.description.contains("given back")),
+            "{leak:?}"
+        );
         let rig = reopen(rig);
         assert!(rig.store.counters().blocks_swept >= 5);
         check_swept(rig, expected);
@@ -314,14 +317,14 @@ fn nothing_is_swept_while_a_part_of_the_index_can_not_be_read() {
     let whole = device();
     let (_, pages) = parts(&whole);
     let mut device = whole;
-    device.rot(DeviceBlock(pages[0]), 77);
+    device.flip_bit(DeviceBlock(pages[0]), 77);
     let mut rig = drop_group(device, |_| false);
     assert!(orphans(&rig));
     keep_busy(&mut rig, 500, 2);
     let before = marked(&rig);
     // Each page and leaf that is left, in turn.
     let index = &rig.store.engine().expect("it is open").cx.index;
-    let homes = index.leaves().values().filter_map(|leaf| leaf.home);
+    let homes = index.leaves().values().filter_map(|leaf| leaf.pointer);
     let leaves: Vec<u64> = homes.map(|home| home.place).collect();
     let map = rig.store.engine().expect("it is open").cx.space.marked().clone();
     for place in (0..BLOCKS).filter(|place| leaves.contains(place) || map.get(*place)) {
@@ -375,7 +378,7 @@ fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
     let mut long = 0;
     for (seed, place) in (5..).zip(leaves.into_iter().chain(pages)) {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place), 77);
+        device.flip_bit(DeviceBlock(place), 77);
         let before = drop_group(device, |_| false);
         let opened = reopen(Rig::opening(before.device.clone(), limits(), 1));
         let swept = opened.store.counters().blocks_swept;
@@ -415,7 +418,7 @@ fn what_is_swept_is_not_used_before_a_checkpoint_does_without_it() {
     let mut long = 0;
     for place in pages {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place), 77);
+        device.flip_bit(DeviceBlock(place), 77);
         let before = drop_group(device, |_| false);
         let mut rig = Rig::opening(before.device, limits(), 7);
         while rig.store.state() != StoreState::Open {
@@ -507,7 +510,7 @@ fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
             continue;
         }
         met += 1;
-        rig.device.rot(DeviceBlock(home), 77);
+        rig.device.flip_bit(DeviceBlock(home), 77);
         let mut rig = rig.reopen(true);
         rig.settle();
         assert_eq!(rig.store.state(), StoreState::Open, "seed {seed}");

@@ -83,7 +83,7 @@ impl Walk {
     /// Each block of each view is right, or its index is said to be lost.
     fn compare_what_is_left(&mut self) {
         for layer in self.model.views().views().iter().map(|view| view.layer) {
-            let shown = self.model.shown(layer);
+            let shown = self.model.visible_blocks(layer);
             for (chunk, start) in [(0, 0), (0, 256), (1, 0), (3, 0), (3, 256), (4, 0)] {
                 match self.rig.call(StoreRequest::Read {
                     group: GROUP,
@@ -114,13 +114,13 @@ impl Walk {
         let pages = index.chunks_of(GROUP).flat_map(|(_, chunk)| chunk.pages.values());
         let pages = pages.filter_map(|page| {
             if let Page::Resident(page) = page {
-                page.home
+                page.pointer
             } else {
                 None
             }
         });
         pages
-            .chain(index.leaves().values().filter_map(|leaf| leaf.home))
+            .chain(index.leaves().values().filter_map(|leaf| leaf.pointer))
             .map(|home| DeviceBlock(home.place))
             .collect()
     }
@@ -149,11 +149,11 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
         walk.rig.only_reads = false;
         assert!(found == walk.model, "seed {seed}: {}", difference(&walk.model, &found));
         walk.rig.store.check_invariants();
-        with_pages_left += u32::from(walk.rig.store.pages_left(GROUP.volume));
+        with_pages_left += u32::from(walk.rig.store.has_dead_pages(GROUP.volume));
     }
     walk.rig.settle();
     walk.rig.merge();
-    assert!(!walk.rig.store.pages_left(GROUP.volume));
+    assert!(!walk.rig.store.has_dead_pages(GROUP.volume));
     Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
     assert_eq!(walk.rig.store.space().data, walk.model.data_blocks(), "seed {seed}");
     with_pages_left
@@ -185,7 +185,7 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
         let checkpointed = walk.rig.store.checkpointed();
         walk.pause_removal(seed % 3 == 0);
         (0..20).for_each(|_| walk.step());
-        walk.rig.pass_time();
+        walk.rig.advance_time();
         if walk.rig.store.checkpointed() != checkpointed {
             continue;
         }

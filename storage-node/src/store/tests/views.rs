@@ -4,7 +4,7 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, GroupId, GroupIndex, Layer, TableRevision, Version};
 use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
-use cairn_proto::views::{Kept, Span, View, ViewTable};
+use cairn_proto::views::{Span, View, ViewTable, Visibility};
 
 use super::model::*;
 use super::rig::*;
@@ -136,7 +136,7 @@ fn a_version_of_another_view_is_refused() {
 fn damage_that_the_head_finds_is_reported_and_mended_where_the_block_was_born() {
     let mut rig = with_snapshot();
     let place = rig.find(&content(9, version(1))).unwrap();
-    rig.device.rot(place, 5);
+    rig.device.flip_bit(place, 5);
     assert_eq!(rig.read_view(1, 9, false).unwrap().content, Content::Damaged);
     assert_eq!(
         rig.store.damage().collect::<Vec<_>>(),
@@ -250,7 +250,7 @@ fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
         "it is no repair"
     );
     let mut request = put_request(start, 8, 1003);
-    if let StoreRequest::Write { puts_back, .. } = &mut request {
+    if let StoreRequest::Write { is_undo: puts_back, .. } = &mut request {
         *puts_back = true;
     }
     rig.commit(request);
@@ -264,21 +264,24 @@ fn a_mark_goes_with_its_replica_and_a_checkpoint_comes_when_it_is_wanted() {
     let table = rig.store.table(GROUP.volume).unwrap().clone();
     let commit = rig.store.commit_seq();
     assert!(rig.store.checkpointed() < commit);
-    rig.commit(StoreRequest::Views {
+    rig.commit(StoreRequest::SetViews {
         volume: GROUP.volume,
         table,
-        whole: vec![(GROUP.index, version(1000))],
+        synced_through: vec![(GROUP.index, version(1000))],
         wants_checkpoint: true,
     });
     assert!(rig.store.checkpointed() >= commit);
     let mut rig = rig.cold();
-    assert_eq!(rig.store.whole(GROUP), version(1000));
+    assert_eq!(rig.store.synced_through(GROUP), version(1000));
     rig.commit(StoreRequest::DropReplica {
         group: GROUP,
         epoch: Epoch(1),
     });
     rig.create();
-    assert_eq!((rig.store.whole(GROUP), rig.store.space().data), (Version::ZERO, 0));
+    assert_eq!(
+        (rig.store.synced_through(GROUP), rig.store.space().data),
+        (Version::ZERO, 0)
+    );
 }
 
 #[test]
@@ -299,9 +302,9 @@ fn a_page_that_can_not_be_read_is_still_the_page_of_its_view() {
     }
     let deletion = views_request(rig.views().delete(Layer(0)).unwrap());
     rig.call_without(bad, deletion.clone());
-    assert!(rig.store.pages_left(GROUP.volume), "it may be readable in a moment");
+    assert!(rig.store.has_dead_pages(GROUP.volume), "it may be readable in a moment");
     (0..REMOVE_READ_TRIES).for_each(|_| drop(rig.call_without(bad, deletion.clone())));
-    assert!(!rig.store.pages_left(GROUP.volume));
+    assert!(!rig.store.has_dead_pages(GROUP.volume));
     assert_eq!(rig.store.space().data, 14, "nothing is freed that the page may have");
     let mut rig = rig.cold();
     assert_eq!(rig.store.space().data, 10);
@@ -410,7 +413,7 @@ fn any_table(prng: &mut Prng) -> ViewTable {
                     layer,
                     parent,
                     cut,
-                    kept: Kept::Yes,
+                    visibility: Visibility::Visible,
                 });
             }
         }

@@ -68,6 +68,6 @@ pub fn write(layer: Layer, range: BlockRange, version: Version, content: WriteCo
         range,
         version,
         content,
-        puts_back: false,
+        is_undo: false,
     }
 }

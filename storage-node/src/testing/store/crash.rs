@@ -14,14 +14,14 @@ use cairn_proto::disk::DiskGeometry;
 use cairn_proto::ids::Epoch;
 
 use super::content::{GROUP, range};
-use super::crash_format::{Before, cut_formatting};
+use super::crash_format::{InitialContent, cut_formatting};
 use super::model::{Model, difference};
-use super::rig::{Moment, Rig, formatted};
+use super::rig::{CrashPoint, Rig, formatted};
 use super::workload::Workload;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
-use crate::testing::{Cut, MemoryDevice, Prng};
+use crate::testing::{MemoryDevice, PowerCut, Prng};
 
 /// Parameters of one crash consistency test run.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct CrashRun {
     /// Interval, in power cuts, at which the recovery itself is also cut at each of its operations.
     pub nested_every: u64,
     /// Interval, in power cuts, at which the recovered store serves further requests and is then reopened.
-    pub works_on_every: u64,
+    pub resume_every: u64,
     /// Interval, in power cuts, at which the device is audited to check that each allocated block has exactly one
     /// owner.
     pub audit_every: u64,
@@ -74,7 +74,7 @@ pub struct CrashTotals {
     /// Blocks that were written to the device.
     pub blocks_written: u64,
     /// Number of points in time at which power was cut.
-    pub moments: u64,
+    pub crash_points: u64,
     /// Number of recoveries tested. Each power cut is tested with several outcomes.
     pub recoveries: u64,
     /// Number of recoveries from power cuts that interrupted another recovery.
@@ -97,7 +97,7 @@ impl std::ops::AddAssign for CrashTotals {
         self.no_space += other.no_space;
         self.moved += other.moved;
         self.blocks_written += other.blocks_written;
-        self.moments += other.moments;
+        self.crash_points += other.crash_points;
         self.recoveries += other.recoveries;
         self.nested += other.nested;
         self.formatted += other.formatted;
@@ -112,27 +112,31 @@ impl std::ops::AddAssign for CrashTotals {
 pub struct CrashFailure {
     pub seed: u64,
     /// Number of the moment at which power was cut, or `None` if the failure happened without a power cut.
-    pub moment: Option<u64>,
+    pub crash_point: Option<u64>,
     /// Description of the failure.
-    pub words: String,
+    pub message: String,
 }
 
 impl CrashFailure {
     /// Returns the command line that reproduces the failure.
     pub fn replay(&self) -> String {
-        let moment = self.moment.map(|moment| format!(" --moment {moment}"));
+        let moment = self.crash_point.map(|moment| format!(" --moment {moment}"));
         format!("chaos store --seed {}{}", self.seed, moment.unwrap_or_default())
     }
 }
 
 impl fmt::Display for CrashFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CrashFailure { seed, moment, words } = self;
+        let CrashFailure {
+            seed,
+            crash_point: moment,
+            message,
+        } = self;
         write!(f, "seed {seed}")?;
         if let Some(moment) = moment {
             write!(f, ", power cut at moment {moment}")?;
         }
-        write!(f, ": {words}\nreplay it: {}", self.replay())
+        write!(f, ": {message}\nreplay it: {}", self.replay())
     }
 }
 
@@ -141,7 +145,7 @@ impl std::error::Error for CrashFailure {}
 impl CrashRun {
     /// Derives the parameters of a run from `seed`. The device, limits and request mix vary by seed, and all are small
     /// enough that the log wraps, checkpoints are frequent, and many devices fill up.
-    pub fn of_seed(seed: u64) -> CrashRun {
+    pub fn from_seed(seed: u64) -> CrashRun {
         let mut prng = Prng::new(seed ^ 0x6372_6173_6865_6473);
         let full = seed.is_multiple_of(3);
         let mut run = CrashRun {
@@ -167,11 +171,11 @@ impl CrashRun {
             largest: if full { 64 } else { prng.between(8, 40) },
             torn: 2,
             nested_every: 8,
-            works_on_every: 4,
+            resume_every: 4,
             audit_every: 16,
             only: None,
         };
-        run.limits.takes_room = run.limits.zero_ahead;
+        run.limits.preallocates = run.limits.zero_ahead;
         if seed % 7 >= 4 {
             // Force pages of the free-space map to be loaded and evicted, as on a large device.
             run.limits.map_page_blocks = 64;
@@ -203,46 +207,50 @@ impl CrashRun {
         }
         let has_table = open
             .iter()
-            .any(|(_, request)| matches!(request, StoreRequest::Views { .. }));
+            .any(|(_, request)| matches!(request, StoreRequest::SetViews { .. }));
         workload.request_with_views(prng, &rig.store, open.is_empty(), !has_table)
     }
 
     /// Runs the test: first power cuts during formatting, then power cuts during the workload.
     pub fn run(&self) -> Result<CrashTotals, Box<CrashFailure>> {
         let moment = Cell::new(None);
-        let outcome = unwinding(|| {
-            let mut learned = Learned::default();
+        let outcome = catch_panic(|| {
+            let mut learned = ExpectedStates::default();
             if self.only.is_none() {
                 let geometry = DiskGeometry {
                     blocks: self.blocks,
                     volatile_cache: self.volatile_cache,
                 };
-                for before in [Before::Blank, Before::Cairn, Before::Foreign] {
+                for before in [InitialContent::Blank, InitialContent::Cairn, InitialContent::Foreign] {
                     learned.totals.formatted += cut_formatting(geometry, before, self.seed)
-                        .map_err(|words| format!("while it was formatted: {words}"))?;
+                        .map_err(|message| format!("while it was formatted: {message}"))?;
                 }
             }
             self.play(&mut learned, &mut |_| Ok(()))?;
             let mut checker = Checker {
                 run: self,
-                learned: &learned,
+                expected: &learned,
                 totals: learned.totals,
-                moment: &moment,
+                crash_point: &moment,
             };
-            self.play(&mut Learned::default(), &mut |at| checker.moment(at))?;
+            self.play(&mut ExpectedStates::default(), &mut |at| checker.check_crash_point(at))?;
             Ok(checker.totals)
         });
-        outcome.map_err(|words| {
+        outcome.map_err(|message| {
             Box::new(CrashFailure {
                 seed: self.seed,
-                moment: moment.get(),
-                words,
+                crash_point: moment.get(),
+                message,
             })
         })
     }
 
     /// Runs the workload, and calls `visit` at each moment at which power could be cut.
-    fn play(&self, learned: &mut Learned, visit: &mut dyn FnMut(Moment) -> Result<(), String>) -> Result<(), String> {
+    fn play(
+        &self,
+        learned: &mut ExpectedStates,
+        visit: &mut dyn FnMut(CrashPoint) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut prng = Prng::new(self.seed);
         let geometry = DiskGeometry {
             blocks: self.blocks,
@@ -271,15 +279,15 @@ impl CrashRun {
                 };
                 learned.submit(&mut rig, request);
             } else if !rig.step() {
-                rig.pass_time();
+                rig.advance_time();
             }
             learned.take_replies(&mut rig)?;
-            rig.take_moments().into_iter().try_for_each(&mut *visit)?;
+            rig.take_crash_points().into_iter().try_for_each(&mut *visit)?;
             if learned.open.is_empty() && prng.chance(1, 24) {
-                rig = self.open_anew(rig, &mut prng, learned, visit)?;
+                rig = self.reopen(rig, &mut prng, learned, visit)?;
             }
         }
-        learned.end_of_life(&rig);
+        learned.add_counters(&rig);
         let found = Model::observe(&mut rig)?;
         compare(learned.last(), &found)?;
         rig.store.check_invariants();
@@ -287,17 +295,17 @@ impl CrashRun {
     }
 
     /// Reopens the device between two requests, and checks that the last commit is recovered.
-    fn open_anew(
+    fn reopen(
         &self,
         mut rig: Rig,
         prng: &mut Prng,
-        learned: &mut Learned,
-        visit: &mut dyn FnMut(Moment) -> Result<(), String>,
+        learned: &mut ExpectedStates,
+        visit: &mut dyn FnMut(CrashPoint) -> Result<(), String>,
     ) -> Result<Rig, String> {
         settle(&mut rig, visit)?;
         rig.store.check_invariants();
         let commit = rig.store.commit_seq();
-        learned.end_of_life(&rig);
+        learned.add_counters(&rig);
         let mut rig = rig.reopen(prng.chance(1, 2));
         settle(&mut rig, visit)?;
         if rig.store.recovered_seq() != commit {
@@ -308,17 +316,17 @@ impl CrashRun {
     }
 
     /// Returns the power cut outcomes to test for the non-durable writes of `device`.
-    fn cuts(&self, device: &MemoryDevice, prng: &mut Prng) -> Vec<Cut> {
+    fn cuts(&self, device: &MemoryDevice, prng: &mut Prng) -> Vec<PowerCut> {
         let at_risk = device.blocks_at_risk();
         if at_risk <= SUBSETS_MAX {
-            let mut cuts: Vec<Cut> = (0..1 << at_risk).map(Cut::Blocks).collect();
-            cuts.extend((at_risk > 0).then_some(Cut::Torn));
+            let mut cuts: Vec<PowerCut> = (0..1 << at_risk).map(PowerCut::Blocks).collect();
+            cuts.extend((at_risk > 0).then_some(PowerCut::Torn));
             return cuts;
         }
-        let mut cuts = vec![Cut::AllLost, Cut::AllKept];
+        let mut cuts = vec![PowerCut::AllLost, PowerCut::AllKept];
         for _ in 0..self.torn {
-            cuts.push(Cut::Torn);
-            cuts.push(Cut::Blocks(prng.next_u64()));
+            cuts.push(PowerCut::Torn);
+            cuts.push(PowerCut::Blocks(prng.next_u64()));
         }
         cuts
     }
@@ -356,9 +364,9 @@ impl CrashRun {
     }
 }
 
-fn settle(rig: &mut Rig, visit: &mut dyn FnMut(Moment) -> Result<(), String>) -> Result<(), String> {
+fn settle(rig: &mut Rig, visit: &mut dyn FnMut(CrashPoint) -> Result<(), String>) -> Result<(), String> {
     loop {
-        rig.take_moments().into_iter().try_for_each(&mut *visit)?;
+        rig.take_crash_points().into_iter().try_for_each(&mut *visit)?;
         if !rig.step() {
             return Ok(());
         }
@@ -367,7 +375,7 @@ fn settle(rig: &mut Rig, visit: &mut dyn FnMut(Moment) -> Result<(), String>) ->
 
 /// The expected states, recorded during the first run of the workload.
 #[derive(Default)]
-struct Learned {
+struct ExpectedStates {
     /// Requests in flight, with their tickets.
     open: Vec<(u64, StoreRequest)>,
     /// Expected content of the store after each commit that acknowledged a request, in commit order.
@@ -375,7 +383,7 @@ struct Learned {
     totals: CrashTotals,
 }
 
-impl Learned {
+impl ExpectedStates {
     fn submit(&mut self, rig: &mut Rig, request: StoreRequest) {
         let ticket = rig.submit(request.clone());
         self.open.push((ticket, request));
@@ -471,11 +479,11 @@ impl Learned {
     }
 
     /// Adds a store's counters to the totals before the store is dropped.
-    fn end_of_life(&mut self, rig: &Rig) {
+    fn add_counters(&mut self, rig: &Rig) {
         self.totals.operations += rig.completed;
         self.totals.commits = rig.store.commit_seq().0;
         self.totals.checkpoints += rig.store.counters().checkpoints;
-        self.totals.moved_for_room += rig.store.counters().blocks_moved_for_room;
+        self.totals.moved_for_room += rig.store.counters().blocks_moved_for_runs;
         self.totals.buffered += rig.store.counters().writes_buffered;
         self.totals.merges += rig.store.counters().merges;
         self.totals.blocks_written = rig.device.blocks_written();
@@ -485,19 +493,19 @@ impl Learned {
 /// Cuts power at each moment of the workload's second run, and checks what is recovered.
 struct Checker<'a> {
     run: &'a CrashRun,
-    learned: &'a Learned,
+    expected: &'a ExpectedStates,
     totals: CrashTotals,
-    moment: &'a Cell<Option<u64>>,
+    crash_point: &'a Cell<Option<u64>>,
 }
 
 impl Checker<'_> {
-    fn moment(&mut self, at: Moment) -> Result<(), String> {
-        let number = self.totals.moments;
-        self.totals.moments += 1;
+    fn check_crash_point(&mut self, at: CrashPoint) -> Result<(), String> {
+        let number = self.totals.crash_points;
+        self.totals.crash_points += 1;
         if self.run.only.is_some_and(|only| only != number) {
             return Ok(());
         }
-        self.moment.set(Some(number));
+        self.crash_point.set(Some(number));
         // Seed each moment separately, so that it can be replayed alone.
         let mut prng = Prng::new(Prng::new(self.run.seed ^ number.rotate_left(32)).next_u64());
         for (i, cut) in (0..).zip(self.run.cuts(&at.device, &mut prng)) {
@@ -505,13 +513,13 @@ impl Checker<'_> {
             device.power_cut_as(cut, &mut prng);
             let turn = number + i;
             self.after_cut(device, at.acknowledged, turn, &mut prng)
-                .map_err(|words| format!("{cut:?}: {words}"))?;
+                .map_err(|message| format!("{cut:?}: {message}"))?;
         }
         if self.run.volatile_cache {
             self.killed(&at, &mut prng)
-                .map_err(|words| format!("killed: {words}"))?;
+                .map_err(|message| format!("killed: {message}"))?;
         }
-        self.moment.set(None);
+        self.crash_point.set(None);
         Ok(())
     }
 
@@ -520,13 +528,13 @@ impl Checker<'_> {
         self.run.audit(&device, self.totals.recoveries)?;
         let mut rig = self.run.recovered(device.clone(), prng.next_u64())?;
         let commit = self.check(&mut rig, acknowledged)?;
-        if turn.is_multiple_of(self.run.works_on_every) {
-            self.works_on(rig, commit, prng)?;
-        } else if turn % self.run.works_on_every == 1 && rig.store.counters().changes_buffered > 0 {
+        if turn.is_multiple_of(self.run.resume_every) {
+            self.check_resumes(rig, commit, prng)?;
+        } else if turn % self.run.resume_every == 1 && rig.store.counters().changes_buffered > 0 {
             // Without buffered changes all counts are exact.
             rig.merge();
-            self.holds(&mut rig, &self.learned.after(commit))
-                .map_err(|words| format!("after a merge: {words}"))?;
+            self.check_content(&mut rig, &self.expected.after(commit))
+                .map_err(|message| format!("after a merge: {message}"))?;
         }
         if turn.is_multiple_of(self.run.nested_every) {
             self.cut_recovery(device, acknowledged, commit, prng)?;
@@ -543,20 +551,20 @@ impl Checker<'_> {
                 "commit {commit} was recovered, commit {acknowledged} was acknowledged"
             ));
         }
-        if self.learned.between(acknowledged, commit) > 1 {
+        if self.expected.between(acknowledged, commit) > 1 {
             return Err(format!(
                 "commit {commit} was recovered, commit {acknowledged} was acknowledged: that is more than one batch"
             ));
         }
-        let words = |words| format!("at commit {commit}, {acknowledged} being acknowledged: {words}");
-        self.holds(rig, &self.learned.after(commit)).map_err(words)?;
+        let message = |message| format!("at commit {commit}, {acknowledged} being acknowledged: {message}");
+        self.check_content(rig, &self.expected.after(commit)).map_err(message)?;
         Ok(commit)
     }
 
     /// Checks that the store's content equals `expected`, and that its space accounting matches.
-    fn holds(&self, rig: &mut Rig, expected: &Model) -> Result<(), String> {
+    fn check_content(&self, rig: &mut Rig, expected: &Model) -> Result<(), String> {
         let found = Model::observe(rig)?;
-        if rig.store.pages_left(GROUP.volume) {
+        if rig.store.has_dead_pages(GROUP.volume) {
             return Err("an idle store has pages left to remove".to_string());
         }
         compare(expected, &found)?;
@@ -574,8 +582,8 @@ impl Checker<'_> {
 
     /// Checks that a recovered store serves new requests, and keeps those that it acknowledges across another power
     /// cut.
-    fn works_on(&self, mut rig: Rig, commit: u64, prng: &mut Prng) -> Result<(), String> {
-        let mut model = Model::clone(&self.learned.after(commit));
+    fn check_resumes(&self, mut rig: Rig, commit: u64, prng: &mut Prng) -> Result<(), String> {
+        let mut model = Model::clone(&self.expected.after(commit));
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
         if self.run.has_views {
@@ -592,15 +600,15 @@ impl Checker<'_> {
                 other => return Err(format!("after recovery, {} was answered {other:?}", brief(&request))),
             }
         }
-        self.holds(&mut rig, &model)
-            .map_err(|words| format!("after recovery and {done:?}: {words}"))?;
+        self.check_content(&mut rig, &model)
+            .map_err(|message| format!("after recovery and {done:?}: {message}"))?;
         let mut rig = rig.reopen(true);
         rig.settle();
         if rig.store.state() != StoreState::Open {
             return Err(format!("opened a second time the store is {:?}", rig.store.state()));
         }
-        self.holds(&mut rig, &model)
-            .map_err(|words| format!("opened a second time: {words}"))
+        self.check_content(&mut rig, &model)
+            .map_err(|message| format!("opened a second time: {message}"))
     }
 
     /// Cuts power at each operation of a recovery that would reach `commit`, and checks the recovery that follows.
@@ -613,7 +621,7 @@ impl Checker<'_> {
     ) -> Result<(), String> {
         let mut rig = Rig::opening_watched(device, self.run.limits.clone(), prng.next_u64());
         loop {
-            for moment in rig.take_moments() {
+            for moment in rig.take_crash_points() {
                 for cut in self.run.cuts(&moment.device, prng) {
                     let mut device = moment.device.clone();
                     device.power_cut_as(cut, prng);
@@ -621,7 +629,7 @@ impl Checker<'_> {
                     self.run.audit(&device, self.totals.nested)?;
                     let mut again = self.run.recovered(device, prng.next_u64())?;
                     self.check_again(&mut again, acknowledged, commit, moment.is_open)
-                        .map_err(|words| format!("recovery was cut too, {cut:?}: {words}"))?;
+                        .map_err(|message| format!("recovery was cut too, {cut:?}: {message}"))?;
                 }
             }
             if !rig.step() {
@@ -632,17 +640,17 @@ impl Checker<'_> {
 
     /// Checks a recovery that follows an interrupted one, which would have reached `commit`.
     ///
-    /// If `told` is set, the first recovery had finished and may have reported its result. Then only the state of
+    /// If `reported` is set, the first recovery had finished and may have reported its result. Then only the state of
     /// `commit` may be found, plus the batch that ended that recovery and those that freed dropped data, which change
     /// nothing visible. Otherwise its result was never exposed, and the batch that it rejected may be recovered after
     /// all. See "Power cuts, case by case" in DESIGN.md.
-    fn check_again(&self, rig: &mut Rig, acknowledged: u64, commit: u64, told: bool) -> Result<(), String> {
+    fn check_again(&self, rig: &mut Rig, acknowledged: u64, commit: u64, reported: bool) -> Result<(), String> {
         let found = rig.store.recovered_seq().0;
         if found <= commit {
             return self.check(rig, acknowledged).map(|_| ());
         }
-        let outcome = self.holds(rig, &self.learned.after(commit));
-        if told || found > commit + 1 {
+        let outcome = self.check_content(rig, &self.expected.after(commit));
+        if reported || found > commit + 1 {
             return outcome;
         }
         outcome.or_else(|_| self.check(rig, acknowledged).map(|_| ()))
@@ -650,7 +658,7 @@ impl Checker<'_> {
 
     /// Tests a process kill followed by a power failure. The next process sees the unflushed writes and may report them
     /// as recovered, so they must survive a power cut right after it has opened the device.
-    fn killed(&mut self, at: &Moment, prng: &mut Prng) -> Result<(), String> {
+    fn killed(&mut self, at: &CrashPoint, prng: &mut Prng) -> Result<(), String> {
         let mut device = at.device.clone();
         device.process_killed(prng);
         self.totals.recoveries += 1;
@@ -658,7 +666,7 @@ impl Checker<'_> {
         let commit = self.check(&mut rig, at.acknowledged)?;
         // This includes the batch that ends recovery and those that free dropped data.
         let expected = rig.store.commit_seq().0;
-        rig.device.power_cut_as(Cut::AllLost, prng);
+        rig.device.power_cut_as(PowerCut::AllLost, prng);
         let mut again = self.run.recovered(rig.device, prng.next_u64())?;
         let found = again.store.recovered_seq().0;
         if found != expected || found <= commit {
@@ -666,7 +674,7 @@ impl Checker<'_> {
                 "commit {commit} was recovered, and {found} when power had failed"
             ));
         }
-        self.holds(&mut again, &self.learned.after(commit))
+        self.check_content(&mut again, &self.expected.after(commit))
     }
 }
 
@@ -715,13 +723,13 @@ pub fn brief(request: &StoreRequest) -> String {
 }
 
 /// Calls `run` and converts a panic into an error, because the store's assertions are part of the test.
-pub fn unwinding<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let words = panic.downcast_ref::<String>().cloned();
-        let words = words.or_else(|| panic.downcast_ref::<&str>().map(|words| words.to_string()));
+        let message = panic.downcast_ref::<String>().cloned();
+        let message = message.or_else(|| panic.downcast_ref::<&str>().map(|message| message.to_string()));
         Err(format!(
             "panic: {}",
-            words.unwrap_or_else(|| "without words".to_string())
+            message.unwrap_or_else(|| "without words".to_string())
         ))
     })
 }

@@ -12,11 +12,11 @@ use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::superblock::Probe;
 use crate::store::{Formatter, Identity, Store, StoreLimits, StoreState};
 use crate::testing::store::workload::Workload;
-use crate::testing::{Cut, MemoryDevice, Prng};
+use crate::testing::{MemoryDevice, PowerCut, Prng};
 
 /// Content of the test device before it is formatted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Before {
+pub enum InitialContent {
     /// The device is blank.
     Blank,
     /// A Cairn store with data. It is reformatted with the same UUID and a new incarnation.
@@ -29,20 +29,20 @@ pub enum Before {
 ///
 /// # Errors
 /// A description of the violation that was found.
-pub fn cut_formatting(geometry: DiskGeometry, before: Before, seed: u64) -> Result<u64, String> {
+pub fn cut_formatting(geometry: DiskGeometry, before: InitialContent, seed: u64) -> Result<u64, String> {
     let mut prng = Prng::new(seed);
     let (mut device, former) = prepared(geometry, before, &mut prng);
     let mut formatter = reformat(geometry);
     let mut outcomes = 0;
     let mut look = |device: &MemoryDevice, prng: &mut Prng| {
-        let mut cuts = vec![Cut::AllLost, Cut::AllKept];
-        cuts.extend((0..1u64 << device.blocks_at_risk().min(4)).map(Cut::Blocks));
-        cuts.extend([Cut::Torn; 8]);
+        let mut cuts = vec![PowerCut::AllLost, PowerCut::AllKept];
+        cuts.extend((0..1u64 << device.blocks_at_risk().min(4)).map(PowerCut::Blocks));
+        cuts.extend([PowerCut::Torn; 8]);
         for cut in cuts {
             let mut device = device.clone();
             device.power_cut_as(cut, prng);
             outcomes += 1;
-            after_cut(device, before, former, prng).map_err(|words| format!("{before:?}, {cut:?}: {words}"))?;
+            after_cut(device, before, former, prng).map_err(|message| format!("{before:?}, {cut:?}: {message}"))?;
         }
         Ok::<(), String>(())
     };
@@ -62,7 +62,7 @@ pub fn cut_formatting(geometry: DiskGeometry, before: Before, seed: u64) -> Resu
     }
     let identity = formatter.result().ok_or("formatting does not end")?;
     let identity = identity.map_err(|error| error.to_string())?;
-    device.power_cut_as(Cut::AllLost, &mut prng);
+    device.power_cut_as(PowerCut::AllLost, &mut prng);
     let found = opened(device, &mut prng)?;
     if found != Some(identity) {
         return Err(format!("{identity:?} was formatted, and {found:?} is there"));
@@ -70,10 +70,10 @@ pub fn cut_formatting(geometry: DiskGeometry, before: Before, seed: u64) -> Resu
     Ok(outcomes)
 }
 
-fn prepared(geometry: DiskGeometry, before: Before, prng: &mut Prng) -> (MemoryDevice, Option<Identity>) {
+fn prepared(geometry: DiskGeometry, before: InitialContent, prng: &mut Prng) -> (MemoryDevice, Option<Identity>) {
     match before {
-        Before::Blank => (MemoryDevice::new(geometry), None),
-        Before::Foreign => {
+        InitialContent::Blank => (MemoryDevice::new(geometry), None),
+        InitialContent::Foreign => {
             let mut device = MemoryDevice::new(geometry);
             for place in 0..geometry.blocks {
                 let word = prng.next_u64().to_le_bytes();
@@ -83,7 +83,7 @@ fn prepared(geometry: DiskGeometry, before: Before, prng: &mut Prng) -> (MemoryD
             }
             (device, None)
         }
-        Before::Cairn => {
+        InitialContent::Cairn => {
             let mut rig = Rig::opening(formatted(geometry), StoreLimits::tiny(), prng.next_u64());
             rig.settle();
             let mut workload = Workload::new(64, 8);
@@ -92,7 +92,7 @@ fn prepared(geometry: DiskGeometry, before: Before, prng: &mut Prng) -> (MemoryD
                 rig.call(request);
             }
             let identity = rig.store.identity();
-            rig.device.power_cut_as(Cut::AllKept, prng);
+            rig.device.power_cut_as(PowerCut::AllKept, prng);
             (rig.device, identity)
         }
     }
@@ -108,7 +108,7 @@ fn reformat(geometry: DiskGeometry) -> Formatter {
 
 fn after_cut(
     mut device: MemoryDevice,
-    before: Before,
+    before: InitialContent,
     former: Option<Identity>,
     prng: &mut Prng,
 ) -> Result<(), String> {
@@ -123,7 +123,7 @@ fn after_cut(
             Ok(())
         }
         // Formatting had not taken effect yet.
-        Probe::Foreign { .. } if before == Before::Foreign => Ok(()),
+        Probe::Foreign { .. } if before == InitialContent::Foreign => Ok(()),
         Probe::Blank | Probe::Unfinished => {
             let geometry = device.geometry();
             let mut formatter = reformat(geometry);

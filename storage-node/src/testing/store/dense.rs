@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, block_checksum};
-use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
@@ -27,9 +27,9 @@ const HEADERS: [u64; 2] = [2, 3];
 
 /// A store with one fully written volume, on a fake device that discards the data.
 #[derive(Debug)]
-pub struct Dense {
+pub struct DenseStore {
     pub store: Store,
-    pub device: Hollow,
+    pub device: MetadataOnlyDevice,
     blocks: u64,
     version: u64,
     prng: Prng,
@@ -38,7 +38,7 @@ pub struct Dense {
 
 /// A fake device that keeps the store's metadata but discards data blocks. Its operations complete in FIFO order.
 #[derive(Debug)]
-pub struct Hollow {
+pub struct MetadataOnlyDevice {
     /// I/O counters of the device.
     pub traffic: Traffic,
     geometry: DiskGeometry,
@@ -63,13 +63,13 @@ pub struct Traffic {
     pub written_bytes: u64,
 }
 
-impl Hollow {
+impl MetadataOnlyDevice {
     /// Returns the approximate memory use of the fake device in bytes.
     pub fn memory(&self) -> usize {
         self.metadata.len() * (BLOCK_BYTES + 64)
     }
 
-    fn complete(&mut self, op: DiskOp) -> DiskDone {
+    fn complete(&mut self, op: DiskOp) -> DiskCompletion {
         let (token, content) = match op {
             DiskOp::Read { token, at, blocks } => (token, self.read(at, blocks as usize)),
             DiskOp::Write { token, at, buffers, .. } => {
@@ -79,7 +79,7 @@ impl Hollow {
             DiskOp::Flush { token } => (token, Bytes::new()),
         };
         let result = Ok(content);
-        DiskDone { token, result }
+        DiskCompletion { token, result }
     }
 
     fn read(&mut self, at: DeviceBlock, blocks: usize) -> Bytes {
@@ -118,15 +118,15 @@ impl Hollow {
     }
 }
 
-impl Dense {
+impl DenseStore {
     /// Creates a store and fills a volume of `blocks` blocks, a multiple of 256, with 1 MiB writes. The device is a
     /// quarter larger than the volume.
-    pub fn filled(blocks: u64, limits: StoreLimits) -> Dense {
+    pub fn filled(blocks: u64, limits: StoreLimits) -> DenseStore {
         let geometry = DiskGeometry {
             blocks: blocks + (blocks / 4).max(1 << 15),
             volatile_cache: true,
         };
-        let mut device = Hollow {
+        let mut device = MetadataOnlyDevice {
             traffic: Traffic::default(),
             geometry,
             zeroes: BlockBuf::zeroed(FILL_BLOCKS as usize).freeze(),
@@ -138,7 +138,7 @@ impl Dense {
         while let Some(op) = formatter.poll_op() {
             formatter.handle_disk(device.complete(op));
         }
-        let mut dense = Dense {
+        let mut dense = DenseStore {
             store: Store::open(Default::default(), geometry, limits, Time::ZERO),
             device,
             blocks,
@@ -192,7 +192,7 @@ impl Dense {
     /// Measures the device bytes read and written per random overwrite, over at least `writes_min` writes. The
     /// measurement runs from the end of one checkpoint to the end of a later one.
     pub fn bytes_per_write(&mut self, writes_min: u64) -> f64 {
-        let bytes = |dense: &Dense| dense.device.traffic.read_bytes + dense.device.traffic.written_bytes;
+        let bytes = |dense: &DenseStore| dense.device.traffic.read_bytes + dense.device.traffic.written_bytes;
         self.overwrite_until_checkpoint();
         let before = bytes(self);
         let first = self.version;

@@ -42,7 +42,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 struct Structure {
     kind: Kind,
-    places: Vec<u64>,
+    addresses: Vec<u64>,
     content: Vec<u8>,
 }
 
@@ -64,7 +64,7 @@ const RECORD_PAGES_FIELD: usize = 10;
 const RECORD_PLACES_FIELD: usize = 74;
 /// Maximum number of structures whose CRCs are fixed up for one change. A change to an old log record cascades through
 /// all later ones.
-const MENDED_MAX: usize = 400;
+const CRC_FIXUPS_MAX: usize = 400;
 /// Maximum number of disk operations for opening and reading a device. More is treated as an endless loop.
 const STEPS_MAX: u64 = 200_000;
 
@@ -129,29 +129,29 @@ impl Image {
     }
 
     /// Returns a copy of the device in which structure `number` is overwritten with `content`. Shorter content leaves
-    /// the remaining bytes unchanged, and longer content is truncated. If `mend` is set, the structure's CRC and the
+    /// the remaining bytes unchanged, and longer content is truncated. If `fix_crcs` is set, the structure's CRC and the
     /// references to it are fixed up.
-    pub fn with(&self, number: usize, content: &[u8], mend: bool) -> MemoryDevice {
+    pub fn with(&self, number: usize, content: &[u8], fix_crcs: bool) -> MemoryDevice {
         let mut changed = BTreeMap::from([(number, self.structures[number].clone())]);
         let target = changed.get_mut(&number).expect("it was just put there");
         let len = content.len().min(target.content.len());
         target.content[..len].copy_from_slice(&content[..len]);
         let mut waiting = VecDeque::new();
-        if mend {
-            waiting.push_back((number, self.structures[number].name()));
+        if fix_crcs {
+            waiting.push_back((number, self.structures[number].reference_crc()));
         }
-        let mut mended = 0;
+        let mut fixed = 0;
         while let Some((number, old)) = waiting.pop_front() {
             let structure = changed.get_mut(&number).expect("what waits was changed");
-            structure.mend();
-            let new = structure.name();
-            mended += 1;
-            if old == new || mended > MENDED_MAX {
+            structure.fix_crcs();
+            let new = structure.reference_crc();
+            fixed += 1;
+            if old == new || fixed > CRC_FIXUPS_MAX {
                 continue;
             }
             for &(other, at) in &self.references[number] {
                 let structure = changed.entry(other).or_insert_with(|| self.structures[other].clone());
-                let name = structure.name();
+                let name = structure.reference_crc();
                 // The reference itself may have been overwritten by the new content.
                 if structure.content[at..at + 4] == old {
                     structure.content[at..at + 4].copy_from_slice(&new);
@@ -160,7 +160,12 @@ impl Image {
             }
         }
         let mut device = self.device.clone();
-        for Structure { places, content, .. } in changed.into_values() {
+        for Structure {
+            addresses: places,
+            content,
+            ..
+        } in changed.into_values()
+        {
             for (place, block) in places.iter().zip(content.chunks_exact(BLOCK_BYTES)) {
                 device.poke(DeviceBlock(*place), block.try_into().expect("a whole block"));
             }
@@ -172,9 +177,9 @@ impl Image {
 impl Image {
     /// Returns a copy of the device with a few integers in one structure changed and all CRCs valid. Block addresses
     /// then point to other blocks or out of range, and counts are slightly off. `seed` selects the changes.
-    pub fn nonsense(&self, seed: u64) -> MemoryDevice {
+    pub fn with_corrupt_fields(&self, seed: u64) -> MemoryDevice {
         let mut prng = Prng::new(seed);
-        let number = self.of_interest(&mut prng);
+        let number = self.pick_structure(&mut prng);
         let mut content = self.structures[number].content.clone();
         let blocks = self.device.geometry().blocks as u32;
         for _ in 0..prng.between(1, 3) {
@@ -191,7 +196,7 @@ impl Image {
                 1 => u32::MAX - prng.below(3) as u32,
                 2 => old.wrapping_sub(1),
                 3 => old + 1,
-                4 => self.structures[prng.below(self.structures.len() as u64) as usize].places[0] as u32,
+                4 => self.structures[prng.below(self.structures.len() as u64) as usize].addresses[0] as u32,
                 _ => prng.below(u64::from(blocks)) as u32,
             };
             content[at..at + 4].copy_from_slice(&new.to_le_bytes());
@@ -203,7 +208,7 @@ impl Image {
 impl Image {
     /// Picks a structure to corrupt. All kinds are equally likely, and recently written structures are preferred,
     /// because older ones may no longer be read.
-    fn of_interest(&self, prng: &mut Prng) -> usize {
+    fn pick_structure(&self, prng: &mut Prng) -> usize {
         let kinds = [
             Kind::Superblock,
             Kind::Checkpoint,
@@ -225,7 +230,7 @@ impl Image {
 /// Returns, for each structure, the places where other structures contain its CRC, as (structure index, byte offset).
 fn references(structures: &[Structure]) -> Vec<Vec<(usize, usize)>> {
     let mut references = vec![Vec::new(); structures.len()];
-    let names: BTreeMap<[u8; 4], usize> = structures.iter().map(Structure::name).zip(0..).collect();
+    let names: BTreeMap<[u8; 4], usize> = structures.iter().map(Structure::reference_crc).zip(0..).collect();
     for (other, structure) in structures.iter().enumerate() {
         for (at, bytes) in structure.content.windows(4).enumerate() {
             let named = (bytes != [0; 4]).then(|| names.get(bytes)).flatten();
@@ -268,16 +273,20 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
         }
         let blocks = places.iter().map(|place| &device.peek(DeviceBlock(*place))[..]);
         let content = blocks.collect::<Vec<_>>().concat();
-        structures.push(Structure { kind, places, content });
+        structures.push(Structure {
+            kind,
+            addresses: places,
+            content,
+        });
     }
     // Remove continuation pages of log records that were scanned before their record's first page.
-    structures.retain(|structure| structure.kind != Kind::Page || !later_pages.contains(&structure.places[0]));
+    structures.retain(|structure| structure.kind != Kind::Page || !later_pages.contains(&structure.addresses[0]));
     structures
 }
 
 impl Structure {
     /// Returns the CRC by which other structures reference this one.
-    fn name(&self) -> [u8; 4] {
+    fn reference_crc(&self) -> [u8; 4] {
         match self.kind {
             Kind::Page => crc32fast::hash(&self.content).to_le_bytes(),
             _ => self.content[CRC_FIELD..CRC_FIELD + 4].try_into().expect("four bytes"),
@@ -285,7 +294,7 @@ impl Structure {
     }
 
     /// Recomputes the structure's own CRC fields.
-    fn mend(&mut self) {
+    fn fix_crcs(&mut self) {
         if self.kind == Kind::Page {
             return;
         }
@@ -435,7 +444,9 @@ mod tests {
         let mut opened = 0;
         for device in 0..4 {
             let image = Image::new(device);
-            opened += (0..60).filter(|seed| examine(image.nonsense(*seed), *seed)).count();
+            opened += (0..60)
+                .filter(|seed| examine(image.with_corrupt_fields(*seed), *seed))
+                .count();
         }
         assert!((40..230).contains(&opened), "{opened} of 240 devices could be opened");
     }
@@ -457,7 +468,7 @@ mod tests {
                 .filter(|page| image.content(**page).starts_with(b"CAIRNLEF"))
             {
                 for page in &pages {
-                    let place = (image.structures[*page].places[0] as u32).to_le_bytes();
+                    let place = (image.structures[*page].addresses[0] as u32).to_le_bytes();
                     let content = image.content(*leaf);
                     let Some(at) = content.windows(4).position(|bytes| bytes == place) else {
                         continue;
@@ -510,9 +521,9 @@ mod tests {
                 settle(&mut rig);
                 match rig.store.state() {
                     StoreState::Open => believed += 1,
-                    StoreState::Refused(OpenError::Damaged { words }) => {
+                    StoreState::Refused(OpenError::Damaged { description: message }) => {
                         refused += 1;
-                        assert!(words.contains("blocks"), "seed {seed}: {words}");
+                        assert!(message.contains("blocks"), "seed {seed}: {message}");
                     }
                     other => panic!("seed {seed}: {other:?}"),
                 }

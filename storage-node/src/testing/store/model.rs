@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
+use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
@@ -12,7 +12,7 @@ use cairn_proto::views::StampedTable;
 use super::blocks::Blocks;
 use super::content::{GROUP, content};
 use super::rig::Rig;
-use crate::store::api::{Note, StoreReply, StoreRequest, Subject, WriteContent};
+use crate::store::api::{Note, NoteSubject, StoreReply, StoreRequest, WriteContent};
 
 /// Reference model of the store's content for the test group: its replica, seal, notes, view table and blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,11 +22,11 @@ pub struct Model {
     /// The highest generation sealed; zero if none.
     pub seal: u32,
     /// The stored notes (small metadata records) about the cluster, the volume and the group.
-    pub notes: BTreeMap<Subject, Note>,
+    pub notes: BTreeMap<NoteSubject, Note>,
     /// The volume's table of views (head and snapshots).
     pub table: Option<StampedTable>,
     /// Version through which the replica is marked as synced.
-    pub whole: Version,
+    pub synced_through: Version,
     /// States of all blocks ever written, each under the view in which it was written. Checksums stand in for the
     /// content.
     pub blocks: Blocks,
@@ -39,7 +39,7 @@ impl Model {
         seal: 0,
         notes: BTreeMap::new(),
         table: None,
-        whole: Version::ZERO,
+        synced_through: Version::ZERO,
         blocks: Blocks::NONE,
     };
 
@@ -47,10 +47,10 @@ impl Model {
     pub fn apply(&mut self, request: &StoreRequest) {
         match request {
             StoreRequest::Seal { .. }
-            | StoreRequest::ForgetSeal { .. }
+            | StoreRequest::RemoveSeal { .. }
             | StoreRequest::CreateReplica { .. }
-            | StoreRequest::KeepNote { .. }
-            | StoreRequest::Views { .. }
+            | StoreRequest::PutNote { .. }
+            | StoreRequest::SetViews { .. }
             | StoreRequest::DropReplica { .. } => self.apply_to_root(request),
             StoreRequest::Write {
                 layer,
@@ -59,7 +59,7 @@ impl Model {
                 content,
                 ..
             } => {
-                let mut set = |range, content| self.set(*layer, range, content, *version, Apply::IfNewer);
+                let mut set = |range, content| self.set(*layer, range, content, *version, ApplyMode::IfNewer);
                 match content {
                     WriteContent::Data { checksums, .. } => {
                         for (i, checksum) in (0..).zip(checksums) {
@@ -97,7 +97,7 @@ impl Model {
                     let version = *version;
                     lower(held).then_some(BlockState { version, ..held })
                 };
-                self.blocks.update(layer.0, BlockRange::whole(*chunk), raised);
+                self.blocks.update(layer.0, BlockRange::full_chunk(*chunk), raised);
             }
             StoreRequest::Read { .. }
             | StoreRequest::Collect { .. }
@@ -115,15 +115,15 @@ impl Model {
             StoreRequest::Seal { volume, generation } if *volume == GROUP.volume => {
                 self.seal = self.seal.max(generation.get())
             }
-            StoreRequest::ForgetSeal { volume } if *volume == GROUP.volume && self.replica.is_none() => {
+            StoreRequest::RemoveSeal { volume } if *volume == GROUP.volume && self.replica.is_none() => {
                 self.seal = 0;
                 self.table = None;
-                self.notes.remove(&Subject::Volume(*volume));
+                self.notes.remove(&NoteSubject::Volume(*volume));
             }
             StoreRequest::CreateReplica {
                 role, epoch, config, ..
             } => {
-                let subject = Subject::Group(GROUP);
+                let subject = NoteSubject::Group(GROUP);
                 let incarnation = self
                     .notes
                     .get(&subject)
@@ -140,31 +140,33 @@ impl Model {
                     self.notes.retain(|_, note| !note.bytes.is_empty());
                 }
             }
-            StoreRequest::KeepNote { subject, note } => {
-                let is_here = *subject == Subject::Cluster || self.seal > 0;
+            StoreRequest::PutNote { subject, note } => {
+                let is_here = *subject == NoteSubject::Cluster || self.seal > 0;
                 if is_here && self.notes.get(subject).is_none_or(|held| !note.is_older_than(held)) {
                     self.notes.insert(*subject, note.clone());
                 }
             }
             StoreRequest::DropReplica { epoch, .. } if self.replica.is_none_or(|(held, _)| held <= *epoch) => {
                 self.replica = None;
-                self.notes.remove(&Subject::Group(GROUP));
-                self.whole = Version::ZERO;
+                self.notes.remove(&NoteSubject::Group(GROUP));
+                self.synced_through = Version::ZERO;
                 self.blocks.clear();
             }
-            StoreRequest::Views { table, whole, .. } => {
+            StoreRequest::SetViews {
+                table, synced_through, ..
+            } => {
                 self.blocks = self.blocks.merged(|layer| table.table.view_of_layer(layer));
                 self.table = Some(table.clone());
-                let mark = whole
+                let mark = synced_through
                     .iter()
                     .find(|(index, _)| *index == GROUP.index && self.replica.is_some());
-                self.whole = mark.map_or(self.whole, |(_, version)| *version);
+                self.synced_through = mark.map_or(self.synced_through, |(_, version)| *version);
             }
             _ => {}
         }
     }
 
-    fn set(&mut self, layer: Layer, range: BlockRange, content: Content, version: Version, apply: Apply) {
+    fn set(&mut self, layer: Layer, range: BlockRange, content: Content, version: Version, apply: ApplyMode) {
         let new = |held: BlockState| {
             let new = BlockState { content, version };
             apply.copies(&held, &new).then_some(new)
@@ -180,7 +182,11 @@ impl Model {
     /// Builds a model by listing and reading the store's actual content. Blocks that the store finds damaged become
     /// `Damaged`. Fails if the data read does not match the listed state.
     pub fn observe(rig: &mut Rig) -> Result<Model, String> {
-        let subjects = [Subject::Cluster, Subject::Volume(GROUP.volume), Subject::Group(GROUP)];
+        let subjects = [
+            NoteSubject::Cluster,
+            NoteSubject::Volume(GROUP.volume),
+            NoteSubject::Group(GROUP),
+        ];
         let mut model = Model {
             replica: rig.store.replica_of(GROUP).map(|replica| (replica.epoch, replica.role)),
             seal: rig.store.seal_of(GROUP.volume).get(),
@@ -189,7 +195,7 @@ impl Model {
                 .filter_map(|subject| Some((*subject, rig.store.note(*subject)?.clone())))
                 .collect(),
             table: rig.store.table(GROUP.volume).cloned(),
-            whole: rig.store.whole(GROUP),
+            synced_through: rig.store.synced_through(GROUP),
             blocks: Blocks::NONE,
         };
         if model.replica.is_none() {
@@ -297,7 +303,7 @@ pub fn difference(expected: &Model, found: &Model) -> String {
         let f = (found.replica, found.seal);
         return format!("replica and seal are {f:?}, expected {e:?}");
     }
-    let [e, f] = [expected, found].map(|model| (&model.table, model.whole));
+    let [e, f] = [expected, found].map(|model| (&model.table, model.synced_through));
     if e != f {
         return format!("table and mark are {f:?}, expected {e:?}");
     }

@@ -23,7 +23,7 @@ pub struct Rig {
     /// The store's replies that have not been taken yet, by ticket.
     pub replies: BTreeMap<u64, StoreReply>,
     /// Tickets in the order in which the store replied to them.
-    answered: Vec<u64>,
+    reply_order: Vec<u64>,
     /// The last ticket that was used.
     pub next_ticket: u64,
     /// Number of device blocks for which the simulated file system has space. Matters only if the store preallocates
@@ -34,12 +34,12 @@ pub struct Rig {
     /// If set, [`Rig::settle`] completes only reads, so that the store can be inspected while writes are still in
     /// flight.
     pub only_reads: bool,
-    moments: Option<Moments>,
+    crash_points: Option<CrashPoints>,
 }
 
 /// A captured state at which a test can cut the power.
 #[derive(Clone, Debug)]
-pub struct Moment {
+pub struct CrashPoint {
     /// Copy of the device at that moment.
     pub device: MemoryDevice,
     /// Highest commit acknowledged up to that moment.
@@ -49,8 +49,8 @@ pub struct Moment {
 }
 
 #[derive(Debug, Default)]
-struct Moments {
-    seen: Vec<Moment>,
+struct CrashPoints {
+    seen: Vec<CrashPoint>,
     acknowledged: u64,
     last: Option<(u64, u64, bool)>,
 }
@@ -102,12 +102,12 @@ impl Rig {
     }
 
     /// Like `opening`, but also captures every moment at which power could be cut. Collect them with
-    /// [`Rig::take_moments`].
+    /// [`Rig::take_crash_points`].
     pub fn opening_watched(device: MemoryDevice, limits: StoreLimits, seed: u64) -> Rig {
-        Rig::begin(device, limits, seed, Some(Moments::default()), u64::MAX)
+        Rig::begin(device, limits, seed, Some(CrashPoints::default()), u64::MAX)
     }
 
-    fn begin(device: MemoryDevice, limits: StoreLimits, seed: u64, moments: Option<Moments>, room: u64) -> Rig {
+    fn begin(device: MemoryDevice, limits: StoreLimits, seed: u64, moments: Option<CrashPoints>, room: u64) -> Rig {
         let geometry = device.geometry();
         let mut rig = Rig {
             device,
@@ -115,12 +115,12 @@ impl Rig {
             now: Time::ZERO,
             prng: Prng::new(seed),
             replies: BTreeMap::new(),
-            answered: Vec::new(),
+            reply_order: Vec::new(),
             next_ticket: 0,
             room,
             completed: 0,
             only_reads: false,
-            moments,
+            crash_points: moments,
         };
         rig.take_actions();
         rig
@@ -134,10 +134,10 @@ impl Rig {
             self.device.process_killed(&mut self.prng);
         }
         let seed = self.prng.below(u64::MAX);
-        let acknowledged = self.moments.as_ref().map_or(0, |moments| moments.acknowledged);
-        let moments = self.moments.map(|_| Moments {
+        let acknowledged = self.crash_points.as_ref().map_or(0, |moments| moments.acknowledged);
+        let moments = self.crash_points.map(|_| CrashPoints {
             acknowledged,
-            ..Moments::default()
+            ..CrashPoints::default()
         });
         let limits = self.store.limits().clone();
         Rig::begin(self.device, limits, seed, moments, self.room)
@@ -154,17 +154,17 @@ impl Rig {
     /// Executes the store's pending actions: submits its disk operations, collects its replies, and grants it file
     /// space.
     pub fn take_actions(&mut self) {
-        self.take_room();
+        self.grant_space();
         self.take_ready();
-        while self.take_room() {
+        while self.grant_space() {
             self.take_ready();
         }
     }
 
-    fn take_room(&mut self) -> bool {
-        let wanted = self.store.room_wanted(self.now);
-        let answer = wanted.map(|wanted| self.store.set_room(self.now, wanted.end.min(self.room)));
-        answer.is_some()
+    fn grant_space(&mut self) -> bool {
+        let wanted = self.store.prealloc_request(self.now);
+        let response = wanted.map(|wanted| self.store.set_preallocated(self.now, wanted.end.min(self.room)));
+        response.is_some()
     }
 
     fn take_ready(&mut self) {
@@ -172,25 +172,25 @@ impl Rig {
             match action {
                 StoreAction::Disk(op) => self.device.submit(op),
                 StoreAction::Reply(ticket, reply) => {
-                    if let (Some(moments), StoreReply::Durable { commit, .. }) = (&mut self.moments, &reply) {
+                    if let (Some(moments), StoreReply::Durable { commit, .. }) = (&mut self.crash_points, &reply) {
                         moments.acknowledged = moments.acknowledged.max(commit.0);
                     }
-                    self.answered.push(ticket.0);
+                    self.reply_order.push(ticket.0);
                     let other = self.replies.insert(ticket.0, reply);
                     assert!(other.is_none(), "{ticket:?} was answered twice");
                 }
             }
-            self.note_moment();
+            self.capture_crash_point();
         }
     }
 
     /// Captures the current moment, unless a power cut now would be indistinguishable from one at the previous moment.
-    fn note_moment(&mut self) {
-        let Some(moments) = &mut self.moments else { return };
+    fn capture_crash_point(&mut self) {
+        let Some(moments) = &mut self.crash_points else { return };
         let is_open = self.store.state() == StoreState::Open;
         let now = (self.device.changes(), moments.acknowledged, is_open);
         if moments.last.replace(now) != Some(now) {
-            moments.seen.push(Moment {
+            moments.seen.push(CrashPoint {
                 device: self.device.clone(),
                 acknowledged: moments.acknowledged,
                 is_open,
@@ -199,16 +199,16 @@ impl Rig {
     }
 
     /// Returns the power cut moments captured since the previous call.
-    pub fn take_moments(&mut self) -> Vec<Moment> {
-        self.moments
+    pub fn take_crash_points(&mut self) -> Vec<CrashPoint> {
+        self.crash_points
             .as_mut()
             .map_or_else(Vec::new, |moments| std::mem::take(&mut moments.seen))
     }
 
     /// Removes and returns the pending replies, in the order in which the store produced them.
     pub fn take_replies(&mut self) -> Vec<(u64, StoreReply)> {
-        let answered = std::mem::take(&mut self.answered);
-        let replies = answered
+        let reply_order = std::mem::take(&mut self.reply_order);
+        let replies = reply_order
             .into_iter()
             .filter_map(|ticket| Some((ticket, self.replies.remove(&ticket)?)));
         replies.collect()
@@ -244,7 +244,7 @@ impl Rig {
             None => self.device.complete(token),
             Some(fault) => self.device.complete_with(token, fault, &mut self.prng),
         };
-        self.note_moment();
+        self.capture_crash_point();
         self.completed += 1;
         self.now += Duration::from_micros(50);
         self.store.handle_disk(self.now, done);
@@ -286,7 +286,7 @@ impl Rig {
     }
 
     /// Advances the clock to the store's next timeout, and runs the store until it is idle.
-    pub fn pass_time(&mut self) {
+    pub fn advance_time(&mut self) {
         if let Some(at) = self.store.poll_timeout() {
             self.now = self.now.max(at);
             self.store.handle_timeout(self.now);

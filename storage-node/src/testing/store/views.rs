@@ -18,7 +18,7 @@ impl Model {
     }
 
     /// Returns all blocks visible in `view`, including inherited ones, keyed under that view's layer.
-    pub fn shown(&self, view: Layer) -> Blocks {
+    pub fn visible_blocks(&self, view: Layer) -> Blocks {
         self.blocks
             .merged(|layer| self.views().path(view).any(|on_path| on_path == layer).then_some(view))
     }
@@ -42,7 +42,7 @@ impl Model {
     pub(super) fn check_views(&self, rig: &mut Rig) -> Result<(), String> {
         let table = self.views();
         for view in table.views().iter().map(|view| view.layer) {
-            let shown = self.shown(view);
+            let shown = self.visible_blocks(view);
             // Also list above a version that is not a cut in the table, as a bookmark would.
             let middle = shown.runs().nth(shown.runs().count() / 2).map(|run| run.state.version);
             for above in middle.into_iter().chain([Version::ZERO]) {
@@ -66,7 +66,7 @@ impl Model {
                 && found.exclusive.abs_diff(expected.exclusive) <= buffered
         };
         let is_right = found.len() == expected.len() && found.iter().zip(&expected).all(is_near);
-        if !is_right && !rig.store.pages_left(GROUP.volume) {
+        if !is_right && !rig.store.has_dead_pages(GROUP.volume) {
             return Err(format!("{found:?} is counted, expected {expected:?}; {table:?}"));
         }
         Ok(())

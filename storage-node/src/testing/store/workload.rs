@@ -3,7 +3,7 @@
 mod views;
 
 use bytes::BytesMut;
-use cairn_proto::block::{Apply, Content};
+use cairn_proto::block::{ApplyMode, Content};
 use cairn_proto::buffer::align;
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::{ClusterIncarnation, Epoch, Generation, Layer, Revision, Seq, Version, VolumeId};
@@ -11,7 +11,7 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::View;
 
 use super::content::{GROUP, content, data, range, write};
-use crate::store::api::{BlockState, Note, StoreRequest, Subject, WriteContent};
+use crate::store::api::{BlockState, Note, NoteSubject, StoreRequest, WriteContent};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::testing::Prng;
 
@@ -54,7 +54,7 @@ impl Workload {
         Version::new(Generation::new(self.generation).expect("small numbers"), seq)
     }
 
-    fn place(&self, prng: &mut Prng) -> (u32, u32, u32) {
+    fn pick_range(&self, prng: &mut Prng) -> (u32, u32, u32) {
         let chunk = prng.below(2) as u32 * 3;
         let count = if prng.chance(1, 4) {
             prng.between(1, self.largest)
@@ -68,7 +68,7 @@ impl Workload {
     /// Generates the next request. `alone` means that no request is in flight, which allows requests whose result
     /// depends on ordering.
     pub fn request(&mut self, prng: &mut Prng, alone: bool) -> StoreRequest {
-        let (chunk, start, count) = self.place(prng);
+        let (chunk, start, count) = self.pick_range(prng);
         let chunk = chunk + u32::from(prng.chance(1, 6));
         let layer = self.view.map_or(Layer(0), |view| view.layer);
         let version = self.version(prng);
@@ -81,10 +81,10 @@ impl Workload {
                 } else {
                     WriteContent::Discard
                 };
-                write(layer, long(prng, at), version, content)
+                write(layer, hole_range(prng, at), version, content)
             }
-            15 if prng.chance(1, 2) => self.copy_hole(prng, layer, at, Apply::IfNewer),
-            15..=17 => self.copy(prng, layer, at, Apply::IfNewer),
+            15 if prng.chance(1, 2) => self.copy_hole(prng, layer, at, ApplyMode::IfNewer),
+            15..=17 => self.copy(prng, layer, at, ApplyMode::IfNewer),
             18 => {
                 self.generation += u32::from(prng.chance(1, 8));
                 StoreRequest::Seal {
@@ -92,12 +92,12 @@ impl Workload {
                     generation: Generation::new(self.generation).expect("small numbers"),
                 }
             }
-            19 if !self.seq.is_multiple_of(4) => StoreRequest::KeepNote {
+            19 if !self.seq.is_multiple_of(4) => StoreRequest::PutNote {
                 // A volume note needs a seal, and a seal in flight could be applied before or after it.
                 subject: if alone {
-                    Subject::Volume(GROUP.volume)
+                    NoteSubject::Volume(GROUP.volume)
                 } else {
-                    Subject::Cluster
+                    NoteSubject::Cluster
                 },
                 note: self.note(),
             },
@@ -106,7 +106,7 @@ impl Workload {
                 generation: Generation::new(self.generation).expect("small numbers"),
             },
             20..=22 => {
-                let apply = Apply::Resync(Generation::new(self.generation).expect("small numbers"));
+                let apply = ApplyMode::Resync(Generation::new(self.generation).expect("small numbers"));
                 self.copy(prng, layer, at, apply)
             }
             23 => StoreRequest::RaiseFloor {
@@ -116,10 +116,15 @@ impl Workload {
                 version,
             },
             24..=25 => {
-                let apply = Apply::Resync(Generation::new(self.generation).expect("small numbers"));
+                let apply = ApplyMode::Resync(Generation::new(self.generation).expect("small numbers"));
                 self.copy_hole(prng, layer, at, apply)
             }
-            26 => write(layer, BlockRange::whole(at.chunk()), version, WriteContent::Discard),
+            26 => write(
+                layer,
+                BlockRange::full_chunk(at.chunk()),
+                version,
+                WriteContent::Discard,
+            ),
             _ if prng.chance(1, 6) => StoreRequest::DropReplica {
                 group: GROUP,
                 epoch: Epoch(1),
@@ -142,7 +147,7 @@ impl Workload {
         }
     }
 
-    fn copy_hole(&mut self, prng: &mut Prng, layer: Layer, at: BlockRange, apply: Apply) -> StoreRequest {
+    fn copy_hole(&mut self, prng: &mut Prng, layer: Layer, at: BlockRange, apply: ApplyMode) -> StoreRequest {
         let (content, version) = match prng.below(4) {
             0..=1 => (Content::Absent, self.version(prng)),
             2 => (Content::Zero, self.version(prng)),
@@ -151,13 +156,13 @@ impl Workload {
         StoreRequest::CopyHole {
             group: GROUP,
             layer,
-            range: long(prng, at),
+            range: hole_range(prng, at),
             block: BlockState { content, version },
             apply,
         }
     }
 
-    fn copy(&mut self, prng: &mut Prng, layer: Layer, at: BlockRange, apply: Apply) -> StoreRequest {
+    fn copy(&mut self, prng: &mut Prng, layer: Layer, at: BlockRange, apply: ApplyMode) -> StoreRequest {
         let mut blocks = Vec::new();
         let mut bytes = BytesMut::new();
         for i in 0..at.count() {
@@ -186,9 +191,9 @@ impl Workload {
 }
 
 /// Chooses the range of a hole: usually `at`, but sometimes a whole chunk or whole index pages.
-fn long(prng: &mut Prng, at: BlockRange) -> BlockRange {
+fn hole_range(prng: &mut Prng, at: BlockRange) -> BlockRange {
     match prng.below(4) {
-        0 => BlockRange::whole(at.chunk()),
+        0 => BlockRange::full_chunk(at.chunk()),
         1 => range(at.chunk().0, at.start() / 256 * 256, 256 * prng.between(1, 3) as u32),
         _ => at,
     }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_client::core::api::{Event, HeldVolume, MetaError, VolumeHandle};
-use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, Plug, SessionId};
+use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, PlugPolicy, SessionId};
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{ClaimVolume, Selector};
+use cairn_meta::state::command::{ClaimVolume, VolumeRef};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{Family, GuestName, GuestTurn, RingPosition, VolumeId};
 
@@ -18,7 +18,7 @@ use crate::sim::names::Named;
 pub(super) struct Guests {
     pub(super) named: BTreeMap<VolumeHandle, Named>,
     /// Block devices that have not arrived yet.
-    pub(super) devices: BTreeMap<VolumeHandle, (Plug, Option<Family>)>,
+    pub(super) devices: BTreeMap<VolumeHandle, (PlugPolicy, Option<Family>)>,
     /// Their rings stop with the dirty log on, when they are closed.
     pub(super) migrating: BTreeSet<VolumeHandle>,
     /// Claims in flight, by call.
@@ -38,7 +38,7 @@ impl ClientActor {
         let words = format!("guest-{}", named.first_session);
         let guest = Guest {
             name: GuestName::of_id(&words),
-            words,
+            description: words,
             ..Guest::default()
         };
         let mut arrival = Arrival {
@@ -86,7 +86,10 @@ impl ClientActor {
                     rings: Some(end_of_rings(volume.0)),
                     is_handover: true,
                 },
-                false => GuestEvent::Left { session, said_goodbye },
+                false => GuestEvent::Left {
+                    session,
+                    clean_exit: said_goodbye,
+                },
             };
             self.tell_gate(ctx, named.volume, event);
         }
@@ -96,7 +99,7 @@ impl ClientActor {
     pub(super) fn do_for_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, action: GuestAction) {
         ctx.note(format_args!("volume {id}: {action:?}"));
         if let GuestAction::Claim(claim) = action {
-            let volume = Selector::Id(id);
+            let volume = VolumeRef::Id(id);
             let call = self.call(
                 ctx,
                 Request::Command(
@@ -130,13 +133,13 @@ impl ClientActor {
     pub(super) fn ruled(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, answer: Option<Answer>) {
         let result = match answer {
             Some(Answer::Done {
-                outcome: Outcome::Ruled(ruling),
+                outcome: Outcome::ClaimDecided(ruling),
                 ..
             }) => Ok(ruling),
             Some(Answer::Refused(refusal)) => Err(MetaError::Refused(refusal.message)),
             _ => Err(MetaError::Unreachable("nobody answered".to_string())),
         };
-        self.tell_gate(ctx, id, GuestEvent::Ruled(result));
+        self.tell_gate(ctx, id, GuestEvent::Ruling(result));
     }
 
     fn tell_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, event: GuestEvent) {

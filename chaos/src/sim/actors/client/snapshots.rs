@@ -2,10 +2,10 @@
 //! and lookups of the snapshots that the client reads.
 
 use cairn_client::core::api::{Amendment, ChainEnd, Event, Lineage, MetaReply, Source};
-use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};
+use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, VolumeRef};
 use cairn_meta::state::model::{Group, Volume};
 use cairn_proto::ids::{ClientId, Generation, Layer, VolumeId};
-use cairn_proto::tasks::{Reply, Step, Task, TaskAnswer};
+use cairn_proto::tasks::{Reply, Step, Task, TaskResponse};
 use cairn_proto::units::ByteSize;
 
 use super::{ClientActor, Ctx, Output, entries};
@@ -24,18 +24,18 @@ impl ClientActor {
         }
         ctx.note(format_args!("has {task:?}"));
         self.leader = from;
-        if matches!(task.step, Step::GoOn) {
+        if matches!(task.step, Step::Resume) {
             self.hold_news.push(Output::LetsGo(task.volume, task.views.last_number));
         }
         let views = self.signer.views(task.volume, task.generation, task.views);
         self.core.handle(ctx.now, Event::Task(Task { views, ..task }));
     }
 
-    pub(super) fn answer_task(&mut self, ctx: &mut Ctx<'_>, answer: TaskAnswer) {
+    pub(super) fn answer_task(&mut self, ctx: &mut Ctx<'_>, answer: TaskResponse) {
         self.hold_news.extend(match answer.reply {
             Reply::Prepared => None,
             Reply::Closed => Some(Output::HoldsBack(answer.volume, answer.number)),
-            Reply::Ready { .. } | Reply::LetGo | Reply::GivenUp { .. } => {
+            Reply::Ready { .. } | Reply::HoldExpired | Reply::Aborted { .. } => {
                 Some(Output::LetsGo(answer.volume, answer.number))
             }
         });
@@ -80,7 +80,7 @@ pub(super) fn lineage(signer: &Signer, id: VolumeId, volume: &Volume, ignores_li
     }
 }
 
-pub(super) fn amend(volume: Selector, generation: Generation, amendment: &Amendment) -> Command {
+pub(super) fn amend(volume: VolumeRef, generation: Generation, amendment: &Amendment) -> Command {
     match amendment.clone() {
         Amendment::EndAttempt(number) => EndAttempt {
             volume,

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use cairn_meta::raft::{self, Ticket};
-use cairn_meta::snapshot_jobs::{Action, Progress, Proposal, SnapshotJobs, Wish};
+use cairn_meta::snapshot_jobs::{Action, JobRequest, Progress, Proposal, SnapshotJobs};
 use cairn_meta::state::Refusal;
-use cairn_meta::state::command::{Command, Selector};
+use cairn_meta::state::command::{Command, VolumeRef};
 use cairn_meta::state::model::State;
 use cairn_proto::ids::{Layer, VolumeId};
 
@@ -18,7 +18,7 @@ use crate::sim::setup::process_of;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Order {
     /// Snapshots, or a rollback.
-    Wish(Wish),
+    Wish(JobRequest),
     /// Anything that is one command.
     Command(Command),
 }
@@ -38,13 +38,13 @@ pub(super) struct Orders {
 impl MetaActor {
     /// Whether it takes itself for the leader.
     pub fn leads(&self) -> bool {
-        self.node.leads()
+        self.node.is_ready_leader()
     }
 
     pub(super) fn take_order(&mut self, ctx: &mut Ctx<'_>, number: usize, order: Order) {
         match order {
             _ if !self.leads() => {}
-            Order::Wish(wish) => match self.orders.snapshot_jobs.ask(self.node.state(), ctx.now, None, wish) {
+            Order::Wish(wish) => match self.orders.snapshot_jobs.submit(self.node.state(), ctx.now, None, wish) {
                 Progress::Done => ctx.out.push(Output::OrderEnded(number, Ok(()))),
                 Progress::Refused(refusal) => ctx.out.push(Output::OrderEnded(number, Err(refusal))),
                 Progress::Waiting(words) => ctx.note(format_args!("order {number} waits for {words}")),
@@ -61,15 +61,18 @@ impl MetaActor {
         self.node.propose(ticket, unix_ms(ctx.now), command);
     }
 
-    pub(super) fn proposal_ended(&mut self, ctx: &mut Ctx<'_>, proposer: Proposer, answer: raft::Answer) {
+    pub(super) fn proposal_ended(&mut self, ctx: &mut Ctx<'_>, proposer: Proposer, answer: raft::RequestOutcome) {
         match (proposer, answer) {
-            (Proposer::Order(number), raft::Answer::Applied(result)) => {
+            (Proposer::Order(number), raft::RequestOutcome::Applied(result)) => {
                 ctx.out.push(Output::OrderEnded(number, result.map(drop)))
             }
-            (Proposer::SnapshotJobs(proposal), raft::Answer::Applied(result)) => {
+            (Proposer::SnapshotJobs(proposal), raft::RequestOutcome::Applied(result)) => {
                 self.orders.snapshot_jobs.applied(proposal, *result)
             }
-            (Proposer::SnapshotJobs(proposal), raft::Answer::Refused(refusal) | raft::Answer::Unknown(refusal)) => {
+            (
+                Proposer::SnapshotJobs(proposal),
+                raft::RequestOutcome::Refused(refusal) | raft::RequestOutcome::Unknown(refusal),
+            ) => {
                 self.orders.snapshot_jobs.applied(proposal, Err(refusal));
             }
             _ => {}
@@ -91,7 +94,7 @@ impl MetaActor {
                     Action::Propose { proposal, command, .. } => {
                         self.propose_for(ctx, Proposer::SnapshotJobs(proposal), command)
                     }
-                    Action::Tell { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
+                    Action::SendTask { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
                     Action::Ended(_) => {}
                 }
             }
@@ -102,7 +105,7 @@ impl MetaActor {
 
 /// The snapshot, if one is named, and then the origins of the volume.
 pub(super) fn sources(state: &State, id: VolumeId, snapshot: Option<Layer>) -> Result<Answer, Refusal> {
-    let (_, volume) = state.find(&Selector::Id(id))?;
+    let (_, volume) = state.find(&VolumeRef::Id(id))?;
     snapshot.map(|layer| volume.snapshot(layer)).transpose()?;
     let origins = state
         .origins_of(id)

@@ -41,7 +41,7 @@ impl MetaActor {
         self.programs.heard.insert(ctx.me, own);
         let news = self.programs.heard.iter().filter_map(|(process, &level)| {
             let Process::Meta(index) = process else { return None };
-            state.news_of_program(
+            state.program_update(
                 u64::from(*index) + 1,
                 &Program {
                     level,

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
-use cairn_wire::local::names_at;
+use cairn_wire::local::socket_names;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with, sockopt};
@@ -77,7 +77,7 @@ impl Connection {
 
     /// Of a client that came over the Unix socket. It is connected to the Unix socket of the device at `target`.
     pub(super) fn local(client: UnixStream, target: SocketAddr, switches: &Switches) -> io::Result<Connection> {
-        let device = names_at(target)
+        let device = socket_names(target)
             .iter()
             .find_map(|name| UnixStream::connect_addr(name).ok());
         let device = device.ok_or(io::ErrorKind::ConnectionRefused)?;

@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use cairn_wire::local::listen_beside;
+use cairn_wire::local::listen_local;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
@@ -418,7 +418,7 @@ impl Loop {
             }
             Fault::Corrupt { .. } if self.local_port.is_none() && !self.switches.refuse => {
                 self.local_port
-                    .insert(listen_beside(self.address)?)
+                    .insert(listen_local(self.address)?)
                     .set_nonblocking(true)?;
             }
             Fault::Refuse => return self.shut(),

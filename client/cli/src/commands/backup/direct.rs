@@ -6,20 +6,20 @@ use std::path::PathBuf;
 use cairn_api::Json;
 use cairn_api::admin::{Job, JobKind, JobState, ListBackupsResponse, ListJobsResponse, StoredBackup};
 use cairn_api::internal::{FinishJobRequest, MoverJob};
+use cairn_backup::{OpenOptions, Progress, SeriesId, Store};
 use cairn_cli::config::{Span, StoreSection};
 use cairn_client::keys::{KekSource, Keks};
-use cairn_offsite::{OpenOptions, Progress, SeriesId, Store};
 use cairn_ops::image::Format;
 use cairn_ops::transfer::{backup, export};
-use cairn_ops::{Failure, Kind, Observer as _};
+use cairn_ops::{Failure, FailureKind, Observer as _};
 use cairn_stores::Remote;
 use clap::Args;
 use serde_json::json;
 
 use super::text::{self, BackupName, parse_time, pick};
-use super::{List, Place, Sweep, Verify};
+use super::{List, LocationArgs, Sweep, Verify};
 use crate::args::Global;
-use crate::commands::progress::Terminal;
+use crate::commands::progress::TerminalProgress;
 use crate::commands::transfer::{format, print_exported};
 use crate::context::command_config;
 use crate::limits::JOB_POLL_INTERVAL;
@@ -28,7 +28,7 @@ use crate::output;
 /// A store that the command line describes.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Without a cluster")]
-pub(crate) struct Direct {
+pub(crate) struct DirectStoreArgs {
     /// The store, as `s3://BUCKET/PREFIX` or `file:///PATH`
     #[arg(long, conflicts_with = "store")]
     pub(super) url: Option<String>,
@@ -61,7 +61,7 @@ Example:
   cairn backup export db@latest -o db.qcow2 --url s3://backups/site-a --key backup.kek")]
 pub(crate) struct Export {
     /// VOLUME@NAME, or VOLUME@latest
-    #[arg(value_parser = BackupName::whole)]
+    #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
     /// The file to write; - for standard output
     #[arg(long, short, value_name = "FILE")]
@@ -79,16 +79,21 @@ pub(crate) struct Export {
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
-    place: Place,
+    place: LocationArgs,
     #[command(flatten)]
-    direct: Direct,
+    direct: DirectStoreArgs,
 }
 
-impl Direct {
+impl DirectStoreArgs {
     /// Opens the backup store at `--url`. Without a URL, opens the store called `name` in this host's configuration, or
     /// the only configured store if `name` is `None`.
-    async fn open(&self, global: &Global, name: Option<&str>, as_of_unix_ms: Option<u64>) -> Result<Opened, Failure> {
-        let Direct {
+    async fn open(
+        &self,
+        global: &Global,
+        name: Option<&str>,
+        as_of_unix_ms: Option<u64>,
+    ) -> Result<OpenStore, Failure> {
+        let DirectStoreArgs {
             url,
             key,
             endpoint,
@@ -132,17 +137,17 @@ impl Direct {
                 },
             )
             .await?;
-        Ok(Opened { remote, store })
+        Ok(OpenStore { remote, store })
     }
 }
 
-struct Opened {
+struct OpenStore {
     remote: Remote,
     store: Store,
 }
 
-impl Opened {
-    async fn list(&self, place: &Place, volume: Option<&str>) -> Result<ListBackupsResponse, Failure> {
+impl OpenStore {
+    async fn list(&self, place: &LocationArgs, volume: Option<&str>) -> Result<ListBackupsResponse, Failure> {
         let (mut catalogs, errors) = match &place.series {
             Some(id) => (
                 Vec::from_iter(self.store.catalog(series(id)?.into()).await?),
@@ -153,13 +158,16 @@ impl Opened {
         catalogs.retain(|it| volume.is_none_or(|name| it.owner.name == name));
         let url = &self.remote.settings().url;
         Ok(ListBackupsResponse {
-            backups: catalogs.iter().flat_map(|it| cairn_mover::stored(url, it)).collect(),
+            backups: catalogs
+                .iter()
+                .flat_map(|it| cairn_mover::to_stored_backups(url, it))
+                .collect(),
             unreadable: errors.into_iter().map(|error| error.what).collect(),
             next: None,
         })
     }
 
-    async fn find(&self, place: &Place, wanted: &BackupName) -> Result<StoredBackup, Failure> {
+    async fn find(&self, place: &LocationArgs, wanted: &BackupName) -> Result<StoredBackup, Failure> {
         pick(&self.list(place, Some(&wanted.volume)).await?, wanted).cloned()
     }
 
@@ -170,7 +178,7 @@ impl Opened {
         json: bool,
         mut job: Job,
         report: FinishJobRequest,
-        verdict: cairn_offsite::Result<()>,
+        verdict: cairn_backup::Result<()>,
     ) -> Result<(), Failure> {
         let result = report.result.unwrap_or_default();
         if let Err(error) = verdict {
@@ -183,11 +191,11 @@ impl Opened {
         }
         job.set_state(JobState::Done);
         (job.store, job.result) = (self.remote.settings().url.clone(), Some(result));
-        let answer = ListJobsResponse {
+        let response = ListJobsResponse {
             jobs: vec![job],
             more: false,
         };
-        output::show(json, &Json(&answer), || text::outcome(&answer.jobs[0]))
+        output::show(json, &Json(&response), || text::outcome(&response.jobs[0]))
     }
 }
 
@@ -209,7 +217,7 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
     let found = opened.find(&args.place, &args.backup).await?;
     let source = format!("{}@{}", found.volume, found.name);
     let catalog = opened.store.catalog(series(&found.series)?.into()).await?;
-    let catalog = catalog.ok_or_else(|| Failure::new(Kind::NotFound, format!("{source} was just deleted")))?;
+    let catalog = catalog.ok_or_else(|| Failure::new(FailureKind::NotFound, format!("{source} was just deleted")))?;
     let reader = opened
         .store
         .reader(catalog.series, catalog.find(&found.name)?, args.skip_damaged)
@@ -226,15 +234,15 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
         base: None,
         force: args.force,
     };
-    let (done, zeroed) = backup::export(reader, &job, &Terminal).await?;
+    let (done, zeroed) = backup::export(reader, &job, &TerminalProgress).await?;
     if was_encrypted {
-        output::say(format!(
+        output::print_stderr(format!(
             "cairn: volume `{}` was encrypted, but its export is plaintext",
             found.volume
         ));
     }
     if zeroed.bytes > 0 {
-        output::say(format!(
+        output::print_stderr(format!(
             "cairn: the image has zeroes in the place of damaged data: {zeroed}"
         ));
     }
@@ -264,9 +272,9 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
     let progress = Progress::default();
     let mut report = FinishJobRequest::default();
     let shown = async {
-        let mut meter = Terminal.progress("verifying", None);
+        let mut meter = TerminalProgress.progress("verifying", None);
         loop {
-            meter.reach(opened.remote.traffic().received_bytes);
+            meter.set_position(opened.remote.traffic().received_bytes);
             tokio::time::sleep(JOB_POLL_INTERVAL).await;
         }
     };
@@ -278,7 +286,7 @@ pub(super) async fn verify(global: &Global, args: &Verify) -> Result<(), Failure
 }
 
 pub(super) async fn sweep(global: &Global, args: &Sweep) -> Result<(), Failure> {
-    let direct = Direct {
+    let direct = DirectStoreArgs {
         grace: args.grace,
         ..args.direct.clone()
     };

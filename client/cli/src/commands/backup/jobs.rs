@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
-use cairn_ops::{Failure, Kind, Meter, Observer as _};
+use cairn_ops::{Failure, FailureKind, Meter, Observer as _};
 use cairn_proto::units::{ByteSize, utc};
 use clap::Args;
 
-use super::{cant, text};
-use crate::commands::progress::Terminal;
+use super::{map_error, text};
+use crate::commands::progress::TerminalProgress;
 use crate::commands::{ago, percent};
 use crate::limits::{JOB_POLL_INTERVAL, JOB_QUIET_BOUND, JOB_WATCH_DEADLINE};
 use crate::output::{self, Table};
@@ -28,7 +28,7 @@ pub(crate) struct Jobs {
 
 /// Whether a command watches its jobs.
 #[derive(Args, Debug)]
-pub(crate) struct Wait {
+pub(crate) struct WaitArgs {
     /// Only queue the job
     #[arg(long)]
     no_wait: bool,
@@ -37,9 +37,12 @@ pub(crate) struct Wait {
 pub(super) async fn list(meta: &MetaClient, json: bool, args: &Jobs) -> Result<(), Failure> {
     if !args.wait.is_empty() {
         let jobs = look_up(meta, args.wait.clone()).await?;
-        return follow(meta, json, jobs, &Wait { no_wait: false }).await;
+        return follow(meta, json, jobs, &WaitArgs { no_wait: false }).await;
     }
-    let all = meta.all_jobs(!args.all).await.map_err(cant(meta, "list the jobs"))?;
+    let all = meta
+        .all_jobs(!args.all)
+        .await
+        .map_err(map_error(meta, "list the jobs"))?;
     output::show(json, &Json(&all), || match all.jobs.is_empty() {
         true if args.all => "there is no job: `cairn backup create` makes one\n".to_string(),
         true => "no job runs or waits: `cairn backup jobs --all` shows those that have ended\n".to_string(),
@@ -93,13 +96,14 @@ async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> 
         ids: ids.clone(),
         ..Default::default()
     };
-    let answer = meta.list_jobs(request).await.map_err(cant(meta, "watch the job"));
-    let found = answer
+    let response = meta.list_jobs(request).await.map_err(map_error(meta, "watch the job"));
+    let found = response
         .map_err(|it| it.add_hint("The job goes on: see `cairn backup jobs`.".into()))?
         .jobs;
     let known = |id: u64| {
-        let missing =
-            || Failure::new(Kind::NotFound, format!("there is no job {id}")).hint("See `cairn backup jobs --all`.");
+        let missing = || {
+            Failure::new(FailureKind::NotFound, format!("there is no job {id}")).hint("See `cairn backup jobs --all`.")
+        };
         found.iter().find(|job| job.id == id).cloned().ok_or_else(missing)
     };
     ids.into_iter().map(known).collect()
@@ -107,21 +111,23 @@ async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> 
 
 /// Waits for all `jobs` to finish (unless `--no-wait` is given) and prints their results. If any job failed, returns
 /// the error of the first such job.
-pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wait: &Wait) -> Result<(), Failure> {
+pub(super) async fn follow(meta: &MetaClient, json: bool, mut jobs: Vec<Job>, wait: &WaitArgs) -> Result<(), Failure> {
     if !wait.no_wait {
         watch(&meta.clone().with_deadline(JOB_WATCH_DEADLINE), &mut jobs).await?;
         for job in jobs
             .iter()
             .filter(|job| job.state() == JobState::Done && job.target.is_some())
         {
-            released(meta, job.target()).await;
+            wait_for_detach(meta, job.target()).await;
         }
     }
-    let answer = ListJobsResponse { jobs, more: false };
-    output::show(json, &Json(&answer), || answer.jobs.iter().map(text::outcome).collect())?;
-    let mut failures = answer.jobs.iter().filter_map(failure);
+    let response = ListJobsResponse { jobs, more: false };
+    output::show(json, &Json(&response), || {
+        response.jobs.iter().map(text::outcome).collect()
+    })?;
+    let mut failures = response.jobs.iter().filter_map(failure);
     let first = failures.next();
-    failures.filter(|_| !json).for_each(output::say);
+    failures.filter(|_| !json).for_each(output::print_stderr);
     first.map_or(Ok(()), Err)
 }
 
@@ -130,12 +136,12 @@ fn failure(job: &Job) -> Option<Failure> {
     match (&job.failure, &job.result) {
         (Some(failure), _) => Some(Failure::of_job(&name, failure)),
         (_, Some(result)) if job.kind() == JobKind::Backup && result.lost_bytes > 0 => {
-            let words = format!(
+            let message = format!(
                 "backup {} lacks {} that the cluster can't read",
                 job.object(),
                 ByteSize(result.lost_bytes)
             );
-            Some(Failure::new(Kind::Damaged, words).hint("Keep the older backups, and see `cairn status`."))
+            Some(Failure::new(FailureKind::Damaged, message).hint("Keep the older backups, and see `cairn status`."))
         }
         _ => None,
     }
@@ -161,12 +167,12 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
             (shown, meter, since) = (stage, Box::new(()), Some(Instant::now()));
             if progress.total_bytes > 0 {
                 let what = format!("job {}: {} {}", job.id, progress.phase, job.object());
-                meter = Terminal.progress(&what, Some(progress.total_bytes));
+                meter = TerminalProgress.progress(&what, Some(progress.total_bytes));
             }
         }
-        meter.reach(progress.done_bytes);
+        meter.set_position(progress.done_bytes);
         if job.waits_for.is_some() && since.take_if(|it| it.elapsed() >= JOB_QUIET_BOUND).is_some() {
-            output::say(format!(
+            output::print_stderr(format!(
                 "job {} waits for {}. Ctrl-C ends only the watching",
                 job.id,
                 job.waits_for()
@@ -180,7 +186,7 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
 
 /// Waits up to `JOB_QUIET_BOUND` for the mover to detach the restored volume `name`. The mover detaches just after the
 /// job ends, and a script's next command must find the volume unattached.
-async fn released(meta: &MetaClient, name: &str) {
+async fn wait_for_detach(meta: &MetaClient, name: &str) {
     let began = Instant::now();
     let is_held = |volume: Volume| volume.attachment.is_some_and(|it| it.command);
     while began.elapsed() < JOB_QUIET_BOUND

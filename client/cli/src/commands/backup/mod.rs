@@ -10,9 +10,9 @@ use cairn_api::admin::*;
 use cairn_api::{ClientError, Json, MetaClient};
 use cairn_ops::snapshots::request_id;
 use cairn_ops::volumes::failed;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use clap::{Args, Subcommand};
-use jobs::Wait;
+use jobs::WaitArgs;
 use text::{BackupName, parse_time, pick};
 
 use super::block_on;
@@ -63,12 +63,12 @@ pub(crate) struct Create {
     #[arg(long)]
     freeze: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Where a backup is.
 #[derive(Args, Debug)]
-pub(crate) struct Place {
+pub(crate) struct LocationArgs {
     /// The store; needed if there are several
     #[arg(long, alias = "from")]
     store: Option<String>,
@@ -84,12 +84,12 @@ pub(crate) struct List {
     /// Only the backups of this volume
     volume: Option<String>,
     #[command(flatten)]
-    place: Place,
+    place: LocationArgs,
     /// List what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
     #[command(flatten)]
-    direct: direct::Direct,
+    direct: direct::DirectStoreArgs,
 }
 
 /// Make a new volume from a backup
@@ -102,12 +102,12 @@ Example:
   cairn backup restore db@20261224T180000Z db --store s3 --take-over")]
 pub(crate) struct Restore {
     /// VOLUME@NAME, or VOLUME@latest
-    #[arg(value_parser = BackupName::whole)]
+    #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
     /// The name of the new volume. Without `TENANT/` it gets the tenant of the old one
     name: String,
     #[command(flatten)]
-    place: Place,
+    place: LocationArgs,
     /// Let the new volume continue the series. Backups of the old volume to this store fail from then on
     #[arg(long, conflicts_with = "as_of")]
     take_over: bool,
@@ -127,7 +127,7 @@ pub(crate) struct Restore {
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Read backups, and check each byte
@@ -137,14 +137,14 @@ pub(crate) struct Verify {
     /// VOLUME@NAME, or VOLUME for all its backups; without it the whole store
     backup: Option<BackupName>,
     #[command(flatten)]
-    place: Place,
+    place: LocationArgs,
     /// Also compare the backup with the blocks of its volume that have not changed since
     #[arg(long, requires = "backup", conflicts_with = "url")]
     against_volume: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
     #[command(flatten)]
-    direct: direct::Direct,
+    direct: direct::DirectStoreArgs,
 }
 
 /// Delete a backup. No other backup needs it
@@ -152,15 +152,15 @@ pub(crate) struct Verify {
 #[command(after_help = "Example:\n  cairn backup delete demo@20261224T180000Z")]
 pub(crate) struct Delete {
     /// VOLUME@NAME
-    #[arg(value_parser = BackupName::whole)]
+    #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
     #[command(flatten)]
-    place: Place,
+    place: LocationArgs,
     /// Do not ask
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
 }
 
 /// Delete the objects that no backup needs. The cluster does that once a day
@@ -171,12 +171,12 @@ pub(crate) struct Sweep {
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
     /// With --url: how long the objects of a deleted backup stay [default: 3d]
     #[arg(long, value_name = "TIME", requires = "url")]
     grace: Option<cairn_cli::config::Span>,
     #[command(flatten)]
-    direct: direct::Direct,
+    direct: direct::DirectStoreArgs,
 }
 
 pub(crate) fn run(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
@@ -185,11 +185,11 @@ pub(crate) fn run(global: &Global, command: &BackupCommand) -> Result<(), Failur
         BackupCommand::List(args) if args.direct.url.is_some() => block_on(direct::list(global, args)),
         BackupCommand::Verify(args) if args.direct.url.is_some() => block_on(direct::verify(global, args)),
         BackupCommand::Sweep(args) if args.direct.url.is_some() => block_on(direct::sweep(global, args)),
-        _ => through_the_cluster(global, command),
+        _ => run_via_cluster(global, command),
     }
 }
 
-fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
+fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failure> {
     let meta = &meta_client(global)?;
     let json = global.json;
     block_on(async {
@@ -202,7 +202,7 @@ fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), F
                 let store = args.store.clone().unwrap_or_default();
                 let id = request_id();
                 let job = meta.sweep_store(SweepStoreRequest { store, id }).await;
-                (vec![job.map_err(cant(meta, "sweep the store"))?], &args.wait)
+                (vec![job.map_err(map_error(meta, "sweep the store"))?], &args.wait)
             }
             BackupCommand::List(args) => {
                 let all = list(meta, &args.place, args.volume.as_deref().unwrap_or(""), args.as_of).await?;
@@ -212,7 +212,7 @@ fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), F
             BackupCommand::Jobs(args) => return jobs::list(meta, json, args).await,
             BackupCommand::Cancel { job } => {
                 let job = meta.cancel_job(CancelJobRequest { id: *job }).await;
-                let job = job.map_err(cant(meta, "cancel the job"))?;
+                let job = job.map_err(map_error(meta, "cancel the job"))?;
                 return output::show(json, &Json(&job), || match job.state() {
                     JobState::Cancelled => format!("job {} is cancelled\n", job.id),
                     _ => format!("job {} had ended already: see `cairn backup jobs --all`\n", job.id),
@@ -223,13 +223,13 @@ fn through_the_cluster(global: &Global, command: &BackupCommand) -> Result<(), F
     })
 }
 
-fn cant<'a>(meta: &'a MetaClient, doing: &'a str) -> impl Fn(ClientError) -> Failure + 'a {
+fn map_error<'a>(meta: &'a MetaClient, doing: &'a str) -> impl Fn(ClientError) -> Failure + 'a {
     move |error| failed(meta, doing.to_string(), &error)
 }
 
 /// Returns a copy of `meta` with the longer `STORE_DEADLINE`, for requests that wait for a mover to read the backup
 /// store.
-fn patient(meta: &MetaClient) -> MetaClient {
+fn with_store_deadline(meta: &MetaClient) -> MetaClient {
     meta.clone().with_deadline(STORE_DEADLINE)
 }
 
@@ -244,26 +244,26 @@ async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
     let began = Instant::now();
     let mut said = String::new();
     loop {
-        let answer = meta
+        let response = meta
             .create_backups(request.clone())
             .await
-            .map_err(cant(meta, "make the backup"))?;
-        let Some(waits_for) = answer.waits_for else {
-            return Ok(answer.jobs);
+            .map_err(map_error(meta, "make the backup"))?;
+        let Some(waits_for) = response.waits_for else {
+            return Ok(response.jobs);
         };
-        let words = format!("the snapshot for the backup waits for {waits_for}");
+        let message = format!("the snapshot for the backup waits for {waits_for}");
         if began.elapsed() >= BACKUP_SNAPSHOT_BOUND {
-            return Err(Failure::new(Kind::Unreachable, words).hint("See `cairn status`, and try again."));
+            return Err(Failure::new(FailureKind::Unreachable, message).hint("See `cairn status`, and try again."));
         }
         if std::mem::replace(&mut said, waits_for) != said {
-            output::say(words);
+            output::print_stderr(message);
         }
     }
 }
 
 async fn list(
     meta: &MetaClient,
-    place: &Place,
+    place: &LocationArgs,
     volume: &str,
     as_of_unix_ms: Option<u64>,
 ) -> Result<ListBackupsResponse, Failure> {
@@ -277,10 +277,10 @@ async fn list(
             after,
             as_of_unix_ms,
         };
-        let page = patient(meta)
+        let page = with_store_deadline(meta)
             .list_backups(request)
             .await
-            .map_err(cant(meta, "list the backups"))?;
+            .map_err(map_error(meta, "list the backups"))?;
         all.backups.extend(page.backups);
         all.unreadable.extend(page.unreadable);
         next = page.next;
@@ -290,7 +290,7 @@ async fn list(
 
 async fn find(
     meta: &MetaClient,
-    place: &Place,
+    place: &LocationArgs,
     wanted: &BackupName,
     as_of: Option<u64>,
 ) -> Result<BackupSelector, Failure> {
@@ -314,10 +314,10 @@ async fn restore(meta: &MetaClient, args: &Restore) -> Result<Job, Failure> {
         }),
         id: request_id(),
     };
-    patient(meta)
+    with_store_deadline(meta)
         .restore_backup(request)
         .await
-        .map_err(cant(meta, "restore the backup"))
+        .map_err(map_error(meta, "restore the backup"))
 }
 
 async fn verify(meta: &MetaClient, args: &Verify) -> Result<Job, Failure> {
@@ -337,25 +337,25 @@ async fn verify(meta: &MetaClient, args: &Verify) -> Result<Job, Failure> {
         against_volume: args.against_volume,
         id: request_id(),
     };
-    patient(meta)
+    with_store_deadline(meta)
         .verify_backups(request)
         .await
-        .map_err(cant(meta, "verify the backups"))
+        .map_err(map_error(meta, "verify the backups"))
 }
 
 async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
     let backup = find(meta, &args.place, &args.backup, None).await?;
-    let question = format!(
+    let prompt = format!(
         "Delete backup {}@{} in store {}?",
         args.backup.volume, backup.name, backup.store
     );
-    output::confirm(&question, args.yes)?;
+    output::confirm(&prompt, args.yes)?;
     let request = DeleteBackupRequest {
         backup: Some(backup),
         id: request_id(),
     };
-    patient(meta)
+    with_store_deadline(meta)
         .delete_backup(request)
         .await
-        .map_err(cant(meta, "delete the backup"))
+        .map_err(map_error(meta, "delete the backup"))
 }

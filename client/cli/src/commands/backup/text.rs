@@ -9,7 +9,7 @@ use cairn_api::Json;
 use cairn_api::admin::*;
 use cairn_api::names::LATEST;
 use cairn_cli::config::Span;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::commands::or_dash;
@@ -44,7 +44,7 @@ impl FromStr for BackupName {
 
 impl BackupName {
     /// Parses a backup name in the full form `VOLUME@NAME`. Rejects a bare `VOLUME`.
-    pub(super) fn whole(text: &str) -> Result<BackupName, &'static str> {
+    pub(super) fn parse_full(text: &str) -> Result<BackupName, &'static str> {
         if text.contains('@') {
             text.parse()
         } else {
@@ -77,23 +77,23 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
         series.entry(&backup.series).or_insert((backup, backup)).1 = backup;
     }
     match Vec::from_iter(series.into_values())[..] {
-        [] => Err(unreadable(all).unwrap_or_else(|| {
-            Failure::new(Kind::NotFound, format!("there is no backup {volume}@{name}"))
+        [] => Err(unreadable_error(all).unwrap_or_else(|| {
+            Failure::new(FailureKind::NotFound, format!("there is no backup {volume}@{name}"))
                 .hint("`cairn backup list` shows those that exist.")
         })),
         // An unreadable series could hold a newer backup of a volume with this name.
         [(_, last)] if name == LATEST && !all.unreadable.is_empty() => {
-            let words = format!("the newest backup of `{volume}` is unknown: {}", all.unreadable[0]);
+            let message = format!("the newest backup of `{volume}` is unknown: {}", all.unreadable[0]);
             let hint = format!(
                 "The newest readable one is {volume}@{}. To use it, add `--series {}`.",
                 last.name, last.series
             );
-            Err(Failure::new(Kind::Damaged, words).hint(hint))
+            Err(Failure::new(FailureKind::Damaged, message).hint(hint))
         }
         [(_, last)] => {
             all.unreadable
                 .iter()
-                .for_each(|why| output::say(format!("warning: a series can't be read: {why}")));
+                .for_each(|why| output::print_stderr(format!("warning: a series can't be read: {why}")));
             Ok(last)
         }
         ref several => {
@@ -114,13 +114,13 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
     }
 }
 
-fn unreadable(all: &ListBackupsResponse) -> Option<Failure> {
-    let words = format!(
+fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
+    let message = format!(
         "{} series can't be read: {}",
         all.unreadable.len(),
         all.unreadable.first()?
     );
-    Some(Failure::new(Kind::Damaged, words).hint("--as-of TIME reads what the store had before."))
+    Some(Failure::new(FailureKind::Damaged, message).hint("--as-of TIME reads what the store had before."))
 }
 
 /// Prints the list of backups, then returns an error if any backup series was unreadable and is therefore missing from
@@ -130,7 +130,7 @@ pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Fa
         true if all.unreadable.is_empty() => NO_BACKUP.to_string(),
         _ => table(&all.backups),
     })?;
-    unreadable(all).map_or(Ok(()), Err)
+    unreadable_error(all).map_or(Ok(()), Err)
 }
 
 fn table(backups: &[StoredBackup]) -> String {

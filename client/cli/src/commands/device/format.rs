@@ -4,18 +4,18 @@
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::ids::{ClusterId, DeviceUuid};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::DeviceError;
 use cairn_storage_node::process::NodeError;
-use cairn_storage_node::process::format::{FormatPlan, Formatted, Loss};
-use cairn_storage_node::store::{Identity, Unused};
+use cairn_storage_node::process::format::{ExistingContent, FormatOutcome, FormatPlan};
+use cairn_storage_node::store::{Identity, UnusedSpace};
 use clap::Args;
 use serde::Serialize;
 
-use super::local::{failure_of, patiently};
+use super::local::{failure_of, retry_while_in_use};
 use crate::args::Global;
 use crate::output;
 
@@ -64,7 +64,7 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
             }
         )
     };
-    let plan = patiently(|| FormatPlan::open(&args.path, args.size), in_use).map_err(failure)?;
+    let plan = retry_while_in_use(|| FormatPlan::open(&args.path, args.size), in_use).map_err(failure)?;
     let bytes = plan.geometry().blocks * BLOCK_BYTES as u64;
     if let Some(size) = args
         .size
@@ -75,14 +75,14 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
         return Err(Failure::usage(format!("{path} exists and has {found}, not {size}"))
             .hint("Leave --size out, or remove the file first. A block device has the size that it has."));
     }
-    consent(args, plan.loss(), |question| {
-        (!args.yes).then(|| ask(question)).flatten()
+    check_consent(args, plan.loss(), |prompt| {
+        (!args.yes).then(|| prompt_user(prompt)).flatten()
     })?;
-    let unused = Unused::of(plan.geometry(), None);
+    let unused = UnusedSpace::of(plan.geometry(), None);
     let cluster = match plan.loss() {
         _ if args.blank => None,
-        Loss::Device(former) => Some(args.cluster.unwrap_or(former.cluster)),
-        Loss::Nothing | Loss::Other { .. } => args.cluster,
+        ExistingContent::Device(former) => Some(args.cluster.unwrap_or(former.cluster)),
+        ExistingContent::Nothing | ExistingContent::Other { .. } => args.cluster,
     };
     let formatted = match cluster {
         Some(cluster) => plan.format(cluster),
@@ -90,7 +90,7 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     };
     let record = Record::new(args, bytes, unused, formatted.map_err(failure)?);
     output::show(global.json, &record, || {
-        record.words() + &unused.map_or(String::new(), |unused| format!("warning: {unused}\n"))
+        record.summary() + &unused.map_or(String::new(), |unused| format!("warning: {unused}\n"))
     })
 }
 
@@ -116,76 +116,91 @@ fn failure(error: NodeError) -> Failure {
 }
 
 /// Checks that the user has explicitly named the data to be erased, with `--wipe`, with `--wipe-foreign` or at a
-/// prompt. `ask` prompts the user, and returns `None` if no prompt is possible.
-fn consent(args: &FormatDevice, loss: &Loss, ask: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
+/// prompt. `prompt_user` prompts the user, and returns `None` if no prompt is possible.
+fn check_consent(
+    args: &FormatDevice,
+    loss: &ExistingContent,
+    read_reply: impl Fn(&str) -> Option<String>,
+) -> Result<(), Failure> {
     let path = args.path.display();
-    let refuse = |words: String| Err(Failure::new(Kind::Refused, words));
+    let refuse = |message: String| Err(Failure::new(FailureKind::Refused, message));
     match (loss, args.wipe, &args.wipe_foreign) {
-        (Loss::Nothing, None, _) => Ok(()),
-        (Loss::Nothing, Some(uuid), _) => {
+        (ExistingContent::Nothing, None, _) => Ok(()),
+        (ExistingContent::Nothing, Some(uuid), _) => {
             refuse(format!("{path} is blank, it is not the device {uuid}: check the path"))
         }
-        (Loss::Device(found), Some(uuid), _) if found.device.uuid == uuid => Ok(()),
-        (Loss::Device(found), Some(uuid), _) => {
+        (ExistingContent::Device(found), Some(uuid), _) if found.device.uuid == uuid => Ok(()),
+        (ExistingContent::Device(found), Some(uuid), _) => {
             let found = found.device.uuid;
             refuse(format!(
                 "{path} is the device {found}, not {uuid}: nothing was changed; check the path"
             ))
         }
-        (Loss::Device(found), None, None) => {
+        (ExistingContent::Device(found), None, None) => {
             let uuid = found.device.uuid.to_string();
             let what = format!("{path} is the device {uuid} of the cluster {}", found.cluster);
-            typed(&what, "its UUID", &uuid, &format!("--wipe {uuid}"), ask)
+            confirm_by_typing(&what, "its UUID", &uuid, &format!("--wipe {uuid}"), read_reply)
         }
-        (Loss::Device(found), None, Some(_)) => {
+        (ExistingContent::Device(found), None, Some(_)) => {
             let uuid = found.device.uuid;
             let failure = Failure::new(
-                Kind::Refused,
+                FailureKind::Refused,
                 format!("{path} is a device of Cairn, {uuid}: nothing was changed"),
             );
             Err(failure.hint(format!("If its data is to be erased, say --wipe {uuid}.")))
         }
-        (Loss::Other { .. }, _, Some(again)) if *again == args.path => Ok(()),
-        (Loss::Other { words }, None, None) => {
-            let what = format!("{path} holds {words}");
+        (ExistingContent::Other { .. }, _, Some(again)) if *again == args.path => Ok(()),
+        (ExistingContent::Other { description: message }, None, None) => {
+            let what = format!("{path} holds {message}");
             let again = args.path.to_string_lossy();
-            typed(&what, "its path", &again, &format!("--wipe-foreign {again}"), ask)
+            confirm_by_typing(
+                &what,
+                "its path",
+                &again,
+                &format!("--wipe-foreign {again}"),
+                read_reply,
+            )
         }
-        (Loss::Other { words }, ..) => {
-            let failure = Failure::new(Kind::Refused, format!("{path} holds {words}: nothing was changed"));
+        (ExistingContent::Other { description: message }, ..) => {
+            let failure = Failure::new(
+                FailureKind::Refused,
+                format!("{path} holds {message}: nothing was changed"),
+            );
             Err(failure.hint(format!("If it is to be erased, say --wipe-foreign {path}.")))
         }
     }
 }
 
 /// Confirms an erase by making the user type `expected` (the device's UUID or path) instead of a simple yes.
-fn typed(
+fn confirm_by_typing(
     what: &str,
     name: &str,
     expected: &str,
     flag: &str,
-    ask: impl Fn(&str) -> Option<String>,
+    read_reply: impl Fn(&str) -> Option<String>,
 ) -> Result<(), Failure> {
-    match ask(&format!("{what}. To erase all that is on it, type {name}: ")) {
-        None => Err(Failure::new(Kind::Refused, format!("{what}: nothing was changed"))
-            .hint(format!("If all that is on it is to be erased, say {flag}."))),
-        Some(answer) if answer.trim() == expected => Ok(()),
+    match read_reply(&format!("{what}. To erase all that is on it, type {name}: ")) {
+        None => Err(
+            Failure::new(FailureKind::Refused, format!("{what}: nothing was changed"))
+                .hint(format!("If all that is on it is to be erased, say {flag}.")),
+        ),
+        Some(reply) if reply.trim() == expected => Ok(()),
         Some(_) => Err(Failure::new(
-            Kind::Refused,
+            FailureKind::Refused,
             format!("that is not {name}: nothing was changed"),
         )),
     }
 }
 
-fn ask(question: &str) -> Option<String> {
+fn prompt_user(prompt: &str) -> Option<String> {
     if !io::stdin().is_terminal() {
         return None;
     }
-    eprint!("{}", cairn_api::FreeText(question).escaped());
-    let mut answer = String::new();
+    eprint!("{}", cairn_api::FreeText(prompt).escaped());
+    let mut reply = String::new();
     // A read error counts as no confirmation.
-    io::stdin().read_line(&mut answer).ok()?;
-    Some(answer)
+    io::stdin().read_line(&mut reply).ok()?;
+    Some(reply)
 }
 
 /// JSON output of `cairn device format`: the state of the device after formatting.
@@ -201,10 +216,10 @@ struct Record {
 }
 
 impl Record {
-    fn new(args: &FormatDevice, bytes: u64, unused: Option<Unused>, formatted: Formatted) -> Record {
+    fn new(args: &FormatDevice, bytes: u64, unused: Option<UnusedSpace>, formatted: FormatOutcome) -> Record {
         let identity = match formatted {
-            Formatted::Device(identity) => Some(identity),
-            Formatted::Blank => None,
+            FormatOutcome::Device(identity) => Some(identity),
+            FormatOutcome::Blank => None,
         };
         let text = |of: fn(&Identity) -> String| identity.as_ref().map(of);
         Record {
@@ -218,7 +233,7 @@ impl Record {
         }
     }
 
-    fn words(&self) -> String {
+    fn summary(&self) -> String {
         let path = &self.path;
         let size = ByteSize(self.bytes);
         match (&self.uuid, &self.cluster_id) {
@@ -252,8 +267,8 @@ mod tests {
         }
     }
 
-    fn device() -> Loss {
-        Loss::Device(Identity {
+    fn device() -> ExistingContent {
+        ExistingContent::Device(Identity {
             iops: 0,
             cluster: ClusterId([1; 16]),
             device: DeviceId {
@@ -265,18 +280,18 @@ mod tests {
         })
     }
 
-    fn other() -> Loss {
-        let words = "a partition table (GPT)".to_string();
-        Loss::Other { words }
+    fn other() -> ExistingContent {
+        let message = "a partition table (GPT)".to_string();
+        ExistingContent::Other { description: message }
     }
 
     #[test]
     fn only_what_was_named_is_destroyed() {
         let wipe = format!("--wipe {UUID}");
-        let nobody = |_: &str| None;
-        let allowed = |line: &str, loss: &Loss| consent(&args(line), loss, nobody);
-        assert!(allowed("", &Loss::Nothing).is_ok());
-        assert!(allowed("--wipe-foreign /dev/x", &Loss::Nothing).is_ok());
+        let no_terminal = |_: &str| None;
+        let allowed = |line: &str, loss: &ExistingContent| check_consent(&args(line), loss, no_terminal);
+        assert!(allowed("", &ExistingContent::Nothing).is_ok());
+        assert!(allowed("--wipe-foreign /dev/x", &ExistingContent::Nothing).is_ok());
         assert!(allowed(&wipe, &device()).is_ok());
         assert!(allowed("--wipe-foreign /dev/x", &other()).is_ok());
         let wrong = "--wipe 03030303-0303-0303-0303-030303030303";
@@ -284,25 +299,26 @@ mod tests {
             ("", device(), UUID),
             (wrong, device(), UUID),
             ("--wipe-foreign /dev/x", device(), UUID),
-            (wrong, Loss::Nothing, "blank"),
+            (wrong, ExistingContent::Nothing, "blank"),
             ("", other(), "--wipe-foreign /dev/x"),
             ("--wipe-foreign /dev/y", other(), "partition table"),
             (wrong, other(), "--wipe-foreign /dev/x"),
         ] {
             let failure = allowed(line, &loss).unwrap_err();
-            assert_eq!(failure.kind, Kind::Refused, "{line}: {failure}");
+            assert_eq!(failure.kind, FailureKind::Refused, "{line}: {failure}");
             assert!(failure.to_string().contains(word), "{line}: {failure}");
         }
     }
 
     #[test]
     fn yes_is_accepted_and_names_nothing() {
-        let silent =
-            |args: &FormatDevice, loss: &Loss| consent(args, loss, |_: &str| (!args.yes).then(|| format!("{UUID}\n")));
-        assert!(silent(&args("--yes"), &Loss::Nothing).is_ok());
-        assert!(silent(&args(&format!("-y --wipe {UUID}")), &device()).is_ok());
+        let no_prompt = |args: &FormatDevice, loss: &ExistingContent| {
+            check_consent(args, loss, |_: &str| (!args.yes).then(|| format!("{UUID}\n")))
+        };
+        assert!(no_prompt(&args("--yes"), &ExistingContent::Nothing).is_ok());
+        assert!(no_prompt(&args(&format!("-y --wipe {UUID}")), &device()).is_ok());
         for loss in [device(), other()] {
-            let failure = silent(&args("--yes"), &loss).unwrap_err();
+            let failure = no_prompt(&args("--yes"), &loss).unwrap_err();
             assert!(failure.to_string().contains("nothing was changed"), "{failure}");
         }
     }
@@ -327,12 +343,12 @@ mod tests {
 
     #[test]
     fn on_a_terminal_the_name_is_typed() {
-        let answer = |answer: &'static str| move |_: &str| Some(answer.to_string());
+        let reply = |reply: &'static str| move |_: &str| Some(reply.to_string());
         let typed = format!("{UUID}\n");
-        assert!(consent(&args(""), &device(), |_: &str| Some(typed.clone())).is_ok());
-        assert!(consent(&args(""), &other(), answer("/dev/x\n")).is_ok());
+        assert!(check_consent(&args(""), &device(), |_: &str| Some(typed.clone())).is_ok());
+        assert!(check_consent(&args(""), &other(), reply("/dev/x\n")).is_ok());
         for loss in [device(), other()] {
-            let failure = consent(&args(""), &loss, answer("yes\n")).unwrap_err();
+            let failure = check_consent(&args(""), &loss, reply("yes\n")).unwrap_err();
             assert!(failure.to_string().contains("nothing was changed"), "{failure}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cairn_ops::{Failure, Kind, Meter, Observer as _};
+use cairn_ops::{Failure, FailureKind, Meter, Observer as _};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::{DeviceError, DeviceReader};
@@ -10,10 +10,10 @@ use cairn_storage_node::store::inspect::{InspectOptions, InspectProgress, Inspec
 use cairn_storage_node::store::{OpenError, Probe};
 use clap::Args;
 
-use super::local::{failure_of, patiently};
+use super::local::{failure_of, retry_while_in_use};
 use super::record::Record;
 use crate::args::Global;
-use crate::commands::progress::Terminal;
+use crate::commands::progress::TerminalProgress;
 use crate::output;
 
 #[derive(Args, Debug)]
@@ -46,7 +46,7 @@ fn volume_id(text: &str) -> Result<VolumeId, String> {
 
 pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> {
     let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
-    let opened = patiently(|| DeviceReader::open(&args.path), in_use);
+    let opened = retry_while_in_use(|| DeviceReader::open(&args.path), in_use);
     let mut device = opened.map_err(|error| failure_of(&args.path, &error))?;
     let options = InspectOptions {
         verify: args.verify,
@@ -72,30 +72,30 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
         Ok(_) if found.damage.total == 0 => Ok(()),
         Ok(_) => {
             let number = output::count(found.damage.total, "damaged part");
-            let failure = Failure::new(Kind::Damaged, format!("{path}: {number}"));
+            let failure = Failure::new(FailureKind::Damaged, format!("{path}: {number}"));
             Err(failure.hint("Replicas of the blocks are on other devices: while they are, replace this one."))
         }
         // The device is too small, so its contents were not probed at all.
         Err(OpenError::Length { .. }) => {
             let bytes = device.bytes();
-            let words = format!("{path} is no device of Cairn: it has {bytes} bytes; {}", start());
-            Err(Failure::new(Kind::NotFound, words))
+            let message = format!("{path} is no device of Cairn: it has {bytes} bytes; {}", start());
+            Err(Failure::new(FailureKind::NotFound, message))
         }
         Err(_) if matches!(found.probe, Probe::Blank | Probe::Unfinished | Probe::Foreign { .. }) => {
             let what = match &found.probe {
-                Probe::Foreign { words } => format!("it holds {words}; {}", start()),
+                Probe::Foreign { description: message } => format!("it holds {message}; {}", start()),
                 Probe::Unfinished => "its formatting did not end; format it again, or give it to a node".to_string(),
                 _ => "it is blank".to_string(),
             };
             Err(Failure::new(
-                Kind::NotFound,
+                FailureKind::NotFound,
                 format!("{path} is no device of Cairn: {what}"),
             ))
         }
         Err(error @ (OpenError::Damaged { .. } | OpenError::Truncated { .. })) => {
-            Err(Failure::new(Kind::Damaged, format!("{path}: {error}")))
+            Err(Failure::new(FailureKind::Damaged, format!("{path}: {error}")))
         }
-        Err(error @ OpenError::Level(_)) => Err(Failure::new(Kind::Refused, format!("{path}: {error}"))),
+        Err(error @ OpenError::Level(_)) => Err(Failure::new(FailureKind::Refused, format!("{path}: {error}"))),
         Err(error) => Err(Failure::failed(format!("{path}: {error}"))),
     }
 }
@@ -114,6 +114,6 @@ fn show_progress(shown: &mut Option<(&'static str, Meter)>, progress: InspectPro
     };
     let bytes = |blocks: u64| blocks * BLOCK_BYTES as u64;
     shown.take_if(|(before, _)| *before != stage);
-    let (_, meter) = shown.get_or_insert_with(|| (stage, Terminal.progress(stage, total.map(bytes))));
-    meter.reach(bytes(blocks));
+    let (_, meter) = shown.get_or_insert_with(|| (stage, TerminalProgress.progress(stage, total.map(bytes))));
+    meter.set_position(bytes(blocks));
 }

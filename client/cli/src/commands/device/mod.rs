@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::Subcommand;
 
@@ -20,7 +20,7 @@ use self::inspect::InspectDevice;
 use super::node::{device_state, location};
 use super::{call, call_confirmed, explain, or_dash, percent};
 use crate::args::Global;
-use crate::limits::{ASK_INTERVAL, LOCATE_BOUND};
+use crate::limits::{CLUSTER_POLL_INTERVAL, LOCATE_BOUND};
 use crate::output::{self, Table, count};
 
 #[derive(Subcommand, Debug)]
@@ -140,7 +140,7 @@ fn find(all: Vec<Device>, wanted: &str) -> Result<Device, Failure> {
         .filter(|it| !wanted.is_empty() && it.state() != State::Replaced && is_meant(it));
     let failure = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(only),
-        (None, _) => Failure::new(Kind::NotFound, format!("there is no device `{wanted}`")),
+        (None, _) => Failure::new(FailureKind::NotFound, format!("there is no device `{wanted}`")),
         _ => Failure::usage(format!("`{wanted}` fits more than one device")),
     };
     Err(failure.hint("`cairn device list` shows those that exist; with --json it shows their full UUIDs."))
@@ -163,23 +163,23 @@ fn prepare(global: &Global, verb: &str, device: &Device) -> Result<String, Failu
 
 fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(), Failure> {
     let name = name(device);
-    let question = if drain {
+    let prompt = if drain {
         prepare(global, "Drain", device)?
     } else {
         String::new()
     };
     let doing = format!("{} {name}", if drain { "drain" } else { "undrain" });
-    let asked = call_confirmed(global, &doing, (&question, yes), async |meta| {
+    let result = call_confirmed(global, &doing, (&prompt, yes), async |meta| {
         meta.drain_device(DrainDeviceRequest {
             device: device.uuid.clone(),
             drain,
         })
         .await
     })?;
-    output::show(global.json, &Json(&asked), || match drain {
+    output::show(global.json, &Json(&result), || match drain {
         true => format!(
             "{name} is being drained ({}): `cairn status` tells how far that is\n",
-            count(asked.replicas, "replica")
+            count(result.replicas, "replica")
         ),
         false => format!("{name} may hold replicas again, unless its node is drained\n"),
     })
@@ -187,8 +187,8 @@ fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(),
 
 fn remove(global: &Global, device: &Device, yes: bool) -> Result<(), Failure> {
     let name = name(device);
-    let question = prepare(global, "Remove", device)?;
-    let removed = call_confirmed(global, &format!("remove {name}"), (&question, yes), async |meta| {
+    let prompt = prepare(global, "Remove", device)?;
+    let removed = call_confirmed(global, &format!("remove {name}"), (&prompt, yes), async |meta| {
         meta.remove_device(RemoveDeviceRequest {
             device: device.uuid.clone(),
         })
@@ -213,12 +213,14 @@ fn locate(global: &Global, device: &Device, on: bool) -> Result<(), Failure> {
             } else if Instant::now() >= end {
                 return Ok(Some("its node does not answer".to_string()));
             }
-            tokio::time::sleep(ASK_INTERVAL).await;
+            tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
     })?;
     match (error, on) {
-        (Some(error), _) => Err(Failure::new(Kind::Refused, format!("the slot is not lit: {error}"))
-            .hint("Find the disk by its serial number, or run `ledctl locate=PATH` on its host.")),
+        (Some(error), _) => Err(
+            Failure::new(FailureKind::Refused, format!("the slot is not lit: {error}"))
+                .hint("Find the disk by its serial number, or run `ledctl locate=PATH` on its host."),
+        ),
         _ if global.json => Ok(()),
         (None, true) => output::print("\nits slot is lit: --off ends that\n"),
         (None, false) => output::print("\nits node is told to switch the light off\n"),

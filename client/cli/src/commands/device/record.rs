@@ -10,7 +10,7 @@ use cairn_storage_node::driver::DeviceReader;
 use cairn_storage_node::store::inspect::{
     CheckpointContent, CheckpointSlot, Contents, Damage, Inspection, LogSummary, ReplicaSummary, SuperblockCopy,
 };
-use cairn_storage_node::store::{OpenError, Probe, ScrubState, Subject, Unused, superblock};
+use cairn_storage_node::store::{NoteSubject, OpenError, Probe, ScrubState, UnusedSpace, superblock};
 use serde::Serialize;
 
 use super::inspect::bytes;
@@ -23,7 +23,7 @@ pub(super) struct Record {
     pub(super) bytes: u64,
     pub(super) unused_bytes: u64,
     #[serde(skip)]
-    pub(super) unused: Option<Unused>,
+    pub(super) unused: Option<UnusedSpace>,
     pub(super) volatile_cache: bool,
     pub(super) state: &'static str,
     pub(super) message: Option<String>,
@@ -195,8 +195,8 @@ impl Record {
             .iter()
             .flat_map(|all| all.replicas.iter().map(|found| replica(found, all)))
             .collect();
-        let unused = Unused::of(found.geometry, found.identity);
-        let card = contents.and_then(|all| all.notes.get(&Subject::Cluster)?.read(IncarnationCard::decode));
+        let unused = UnusedSpace::of(found.geometry, found.identity);
+        let card = contents.and_then(|all| all.notes.get(&NoteSubject::Cluster)?.read(IncarnationCard::decode));
         Record {
             path: args.path.display().to_string(),
             kind: if device.is_block_device() {
@@ -222,7 +222,7 @@ impl Record {
                 incompatible: bits(superblock.incompat),
             }),
             served_by: contents
-                .and_then(|all| all.notes.get(&Subject::Server))
+                .and_then(|all| all.notes.get(&NoteSubject::Server))
                 .map(|note| String::from_utf8_lossy(&note.bytes).replace(char::is_control, "?")),
             superblocks: found.superblocks.iter().map(superblock_copy).collect(),
             checkpoints: found.checkpoints.iter().map(checkpoint).collect(),
@@ -273,7 +273,7 @@ fn superblock_copy(copy: &SuperblockCopy) -> SuperblockRecord {
 fn checkpoint(slot: &CheckpointSlot) -> CheckpointRecord {
     let (state, message, valid) = match &slot.content {
         CheckpointContent::Empty => ("empty", None, None),
-        CheckpointContent::Damaged(words) => ("damaged", Some(words.clone()), None),
+        CheckpointContent::Damaged(reason) => ("damaged", Some(reason.clone()), None),
         CheckpointContent::Valid(found) => ("valid", None, Some(found)),
     };
     CheckpointRecord {
@@ -336,12 +336,15 @@ fn seal((volume, generation): &(VolumeId, Generation), all: &Contents) -> SealRe
     SealRecord {
         volume_id: volume.0,
         generation: generation.get(),
-        descriptor_revision: all.notes.get(&Subject::Volume(*volume)).map(|note| note.revision.0),
+        descriptor_revision: all.notes.get(&NoteSubject::Volume(*volume)).map(|note| note.revision.0),
     }
 }
 
 fn configuration(found: &ReplicaSummary, all: &Contents) -> Option<ConfigRecord> {
-    let config = all.notes.get(&Subject::Group(found.group))?.read(GroupConfig::decode)?;
+    let config = all
+        .notes
+        .get(&NoteSubject::Group(found.group))?
+        .read(GroupConfig::decode)?;
     let uuids = |devices: &[DeviceId]| devices.iter().map(|device| device.uuid.to_string()).collect();
     Some(ConfigRecord {
         cluster_incarnation: config.origin.incarnation.0,

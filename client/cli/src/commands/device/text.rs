@@ -61,11 +61,11 @@ fn head(record: &Record) -> String {
         ]);
     }
     if let (Some(format), Some(features)) = (record.format, &record.features) {
-        let words = format!(
+        let message = format!(
             "{format}, features {} compatible, {} read-only, {} incompatible",
             features.compatible, features.read_only_compatible, features.incompatible
         );
-        table.row(["format".to_string(), words]);
+        table.row(["format".to_string(), message]);
     }
     if let Some(level) = record.feature_level {
         table.row(["level".to_string(), level.to_string()]);
@@ -80,7 +80,7 @@ fn head(record: &Record) -> String {
         table.row([format!("checkpoint {number}"), checkpoint(slot)]);
     }
     if let Some(log) = &record.log {
-        let words = match log.batches {
+        let message = match log.batches {
             0 => format!("empty, after commit {}", log.checkpoint_commit),
             _ => format!(
                 "commits {} to {}, {}",
@@ -93,12 +93,12 @@ fn head(record: &Record) -> String {
             "dropped" => "; one more was there and never acknowledged: it does not count",
             _ => "",
         };
-        table.row(["log".to_string(), format!("{words}{last}")]);
+        table.row(["log".to_string(), format!("{message}{last}")]);
     }
     if let Some(space) = &record.space {
         let free = space.free_bytes;
         let capacity = space.capacity_bytes;
-        let words = format!(
+        let message = format!(
             "{} free of {} ({}), {} data, {} metadata, {} reserved",
             ByteSize(free),
             ByteSize(capacity),
@@ -107,15 +107,15 @@ fn head(record: &Record) -> String {
             ByteSize(space.metadata_bytes),
             ByteSize(space.reserved_bytes)
         );
-        table.row(["space".to_string(), words]);
+        table.row(["space".to_string(), message]);
     }
     if let Some(scrub) = &record.scrub {
-        let words = |pass: u64, doing: &str, bytes: u64, damaged: u64| {
+        let message = |pass: u64, doing: &str, bytes: u64, damaged: u64| {
             format!("pass {pass} {doing}, {} checked, {damaged} damaged", ByteSize(bytes))
         };
-        let running = words(scrub.pass, "under way", scrub.checked_bytes, scrub.damaged_blocks);
+        let running = message(scrub.pass, "under way", scrub.checked_bytes, scrub.damaged_blocks);
         let finished = |pass| {
-            words(
+            message(
                 pass,
                 "finished",
                 scrub.finished_checked_bytes,
@@ -127,7 +127,7 @@ fn head(record: &Record) -> String {
         table.row(["scrub".to_string(), parts.collect::<Vec<_>>().join("; ")]);
     }
     if let Some(verified) = &record.verified {
-        let words = format!(
+        let message = format!(
             "{} of data and {} of index read, {}",
             ByteSize(verified.data_bytes),
             ByteSize(verified.index_bytes),
@@ -136,7 +136,7 @@ fn head(record: &Record) -> String {
                 damage => count(damage, "damaged part"),
             }
         );
-        table.row(["checked".to_string(), words]);
+        table.row(["checked".to_string(), message]);
     }
     table.render()
 }
@@ -144,13 +144,13 @@ fn head(record: &Record) -> String {
 fn superblock(copy: &SuperblockRecord) -> String {
     match &copy.message {
         None => format!("valid (block {})", copy.block),
-        Some(words) => format!("DAMAGED (block {}): {words}", copy.block),
+        Some(message) => format!("DAMAGED (block {}): {message}", copy.block),
     }
 }
 
 fn checkpoint(slot: &CheckpointRecord) -> String {
     match (&slot.message, slot.sequence, slot.commit) {
-        (Some(words), ..) => format!("DAMAGED (block {}): {words}", slot.block),
+        (Some(message), ..) => format!("DAMAGED (block {}): {message}", slot.block),
         (None, Some(sequence), Some(commit)) => {
             let used = if slot.used { ", used" } else { "" };
             format!("number {sequence}, up to commit {commit} (block {}){used}", slot.block)

@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 
 use cairn_meta::Bootstrap;
-use cairn_meta::backup::Backup;
-use cairn_ops::{Failure, Kind};
+use cairn_meta::metadata_backup::Backup;
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::shell::quote_path;
-use cairn_trust::{Credential, Role, random, whole_file};
+use cairn_trust::{Credential, Role, atomic_file, random};
 use serde_json::json;
 
 use crate::args::Global;
 use crate::commands::meta::Server;
 use crate::commands::recover::{BackupMeta, RecoverMeta};
 use crate::commands::{block_on, utc};
-use crate::context::{self, Found, credential_path, meta_client, named_config};
-use crate::limits::RECOVERY_ASK_DEADLINE;
+use crate::context::{self, LoadedCredential, credential_path, meta_client, named_config};
+use crate::limits::RECOVERY_QUERY_DEADLINE;
 use crate::output::{self, count};
 use crate::serve::meta::failure;
 
@@ -25,14 +25,14 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     let may_replace = |old: std::fs::Metadata| old.is_file() && (old.len() == 0 || Backup::is_at(path));
     if !path.symlink_metadata().map_or(true, may_replace) {
         let what = format!("{} exists, and is no backup", path.display());
-        return Err(Failure::new(Kind::Exists, what).hint("Name another file."));
+        return Err(Failure::new(FailureKind::Exists, what).hint("Name another file."));
     }
     let meta = meta_client(global)?;
     let bytes = block_on(meta.backup()).map_err(|error| Failure::of_meta("back up", &meta.endpoints(), &error))?;
     let Backup { time_ms, state } = Backup::decode(&bytes).map_err(Failure::failed)?;
-    whole_file::write_bytes(path, 0o600, &bytes).map_err(|error| Failure::unwritable(path, &error))?;
+    atomic_file::write_bytes(path, 0o600, &bytes).map_err(|error| Failure::unwritable(path, &error))?;
     let file = path.display().to_string();
-    let volumes = state.volumes().len() + state.found().len();
+    let volumes = state.volumes().len() + state.discovered().len();
     let written = json!({
         "file": file,
         "cluster_id": meta.identity().cluster().to_string(),
@@ -49,7 +49,7 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
 
 pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let server = Server::of(&args.server, &config)?;
+    let server = Server::from_args(&args.server, &config)?;
     let old = match (&args.backup, &args.from_dir) {
         (Some(file), _) => Backup::load(file).map_err(|error| failure(error.into()))?,
         (_, Some(dir)) => Backup::of_survivor(dir).map_err(failure)?,
@@ -86,15 +86,15 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
 
 /// Fails if the cluster still has a metadata leader, because starting a recovery server would permanently stop the
 /// running servers.
-fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
+fn check_no_leader(credential: &Credential) -> Result<(), Failure> {
     let status = block_on(
         context::client_of(credential)
-            .with_deadline(RECOVERY_ASK_DEADLINE)
+            .with_deadline(RECOVERY_QUERY_DEADLINE)
             .status(),
     );
     match status.ok().filter(|status| status.is_from_leader()) {
         Some(status) => Err(Failure::new(
-            Kind::Refused,
+            FailureKind::Refused,
             format!("the cluster has a leader at {}", status.leader_address()),
         )
         .hint(
@@ -104,18 +104,18 @@ fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
     }
 }
 
-fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: Found) -> Result<PathBuf, Failure> {
-    let Found {
+fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: LoadedCredential) -> Result<PathBuf, Failure> {
+    let LoadedCredential {
         path,
         mut credential,
         has_own_addresses,
     } = found;
     if !args.force {
-        check_nobody_leads(&credential)?;
+        check_no_leader(&credential)?;
     }
     let key = credential.cluster_key.clone().ok_or_else(|| {
         Failure::new(
-            Kind::Denied,
+            FailureKind::Denied,
             format!("{} does not hold the cluster key", path.display()),
         )
         .hint("Use the credential of a metadata server. If all of these are lost, see --new-key.")
@@ -131,7 +131,7 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: Found) 
     if has_own_addresses && !credential.meta.contains(&server.address) {
         credential.meta.insert(0, server.address.clone());
         if let Err(error) = credential.save(&path) {
-            output::say(format_args!(
+            output::print_stderr(format_args!(
                 "can't add {} to {}: {error}",
                 server.address,
                 path.display()

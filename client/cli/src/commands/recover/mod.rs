@@ -75,7 +75,7 @@ pub(crate) enum RecoverCommand {
     /// End the recovery, and serve the volumes that are complete
     Finish(FinishRecovery),
     /// Delete a volume that is not served; of a served volume, give up the late replicas
-    Discard(DiscardFound),
+    Discard(DiscardArgs),
 }
 
 #[derive(Args, Debug)]
@@ -87,7 +87,7 @@ pub(crate) struct FinishRecovery {
     #[arg(long, value_name = "VOLUME")]
     pub(crate) accept_loss: Vec<String>,
     #[command(flatten)]
-    pub(crate) give_up: GiveUp,
+    pub(crate) give_up: GiveUpArgs,
 }
 
 #[derive(Args, Debug)]
@@ -99,11 +99,11 @@ pub(crate) struct AdoptVolume {
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
-    pub(crate) give_up: GiveUp,
+    pub(crate) give_up: GiveUpArgs,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct GiveUp {
+pub(crate) struct GiveUpArgs {
     /// Do not wait for this device, which must be switched off: the start of its UUID; may be repeated
     #[arg(long, value_name = "DEVICE")]
     pub(crate) lost: Vec<String>,
@@ -114,7 +114,7 @@ pub(crate) struct GiveUp {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn meta recover discard 57 --yes")]
-pub(crate) struct DiscardFound {
+pub(crate) struct DiscardArgs {
     /// Its id or name, as `cairn meta recover status` shows them
     pub(crate) volume: String,
     /// Do not ask. Needed where there is no terminal to ask on
@@ -129,7 +129,7 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let meta = meta_client(global)?;
     let report = block_on(async {
         match command {
-            RecoverCommand::Status => look(&meta).await,
+            RecoverCommand::Status => fetch_report(&meta).await,
             RecoverCommand::Finish(args) => finish(&meta, args).await,
             RecoverCommand::Discard(args) => discard(&meta, args).await,
         }
@@ -137,73 +137,73 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     output::show(global.json, &Json(&report.0), || report.text())
 }
 
-async fn look(meta: &MetaClient) -> Result<Report, Failure> {
-    let mut answer = meta.get_recovery(admin::GetRecoveryRequest {}).await;
-    if answer.as_ref().is_err_and(|error| error.outcome_unknown) {
-        output::say("the server is busy: waiting, for it may have many volumes to go through");
-        answer = meta
+async fn fetch_report(meta: &MetaClient) -> Result<Report, Failure> {
+    let mut response = meta.get_recovery(admin::GetRecoveryRequest {}).await;
+    if response.as_ref().is_err_and(|error| error.outcome_unknown) {
+        output::print_stderr("the server is busy: waiting, for it may have many volumes to go through");
+        response = meta
             .clone()
-            .with_patience(RECOVERY_PATIENCE)
+            .with_attempt_deadline(RECOVERY_PATIENCE)
             .get_recovery(admin::GetRecoveryRequest {})
             .await;
     }
-    answer
+    response
         .map(Report)
         .map_err(|error| Failure::of_meta("look at the recovery", &meta.endpoints(), &error))
 }
 
 async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Failure> {
-    let mut report = look(meta).await?;
+    let mut report = fetch_report(meta).await?;
     if report.awaits_clients && std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-        output::say("waiting for running clients to report, at most 30 s");
+        output::print_stderr("waiting for running clients to report, at most 30 s");
     }
     while report.awaits_clients {
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
-        report = look(meta).await?;
+        report = fetch_report(meta).await?;
     }
     let accept_loss = args.accept_loss.iter().map(|volume| report.volume_id(volume));
     let request = admin::FinishRecoveryRequest {
         accept_loss: accept_loss.collect::<Result<_, _>>()?,
-        lost: given_up(&report, &args.give_up, &args.accept_loss)?,
+        lost: confirm_lost_devices(&report, &args.give_up, &args.accept_loss)?,
     };
-    let answer = meta.finish_recovery(request).await;
+    let response = meta.finish_recovery(request).await;
     // With many volumes, the server keeps working long after the request has timed out, so check whether it finished
     // anyway.
-    let may_be_done = answer
+    let may_be_done = response
         .as_ref()
         .is_err_and(|error| error.outcome_unknown || error.code == cairn_api::Code::NotRecovering);
     if report.recovering
         && may_be_done
-        && let Ok(now) = look(meta).await
+        && let Ok(now) = fetch_report(meta).await
         && !now.recovering
     {
         return Ok(now);
     }
-    answer
+    response
         .map(Report)
         .map_err(|error| Failure::of_meta("finish the recovery", &meta.endpoints(), &error))
 }
 
 pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume) -> Result<(), Failure> {
-    let report = look(meta).await?;
+    let report = fetch_report(meta).await?;
     let request = admin::AdoptVolumeRequest {
         volume_id: report.volume_id(&args.volume)?,
-        lost: given_up(
+        lost: confirm_lost_devices(
             &report,
             &args.give_up,
             args.accept_loss.then(|| args.volume.clone()).as_slice(),
         )?,
         accept_loss: args.accept_loss,
     };
-    let answer = meta.adopt_volume(request).await;
-    let volume = answer.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;
-    let words = format!("volume {} is served as {}\n", volume.id, volume.name);
-    output::show(global.json, &Json(&volume), || words)
+    let response = meta.adopt_volume(request).await;
+    let volume = response.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;
+    let message = format!("volume {} is served as {}\n", volume.id, volume.name);
+    output::show(global.json, &Json(&volume), || message)
 }
 
 /// Resolves the `--lost` devices to full UUIDs. Asks the operator to confirm the possible data loss from these devices
 /// and from the volumes in `accept_loss`.
-fn given_up(report: &Report, args: &GiveUp, accept_loss: &[String]) -> Result<Vec<String>, Failure> {
+fn confirm_lost_devices(report: &Report, args: &GiveUpArgs, accept_loss: &[String]) -> Result<Vec<String>, Failure> {
     let lost = args.lost.iter().map(|device| Ok(report.device(device)?.to_string()));
     let lost: Vec<String> = lost.collect::<Result<_, Failure>>()?;
     if !lost.is_empty() {
@@ -225,17 +225,17 @@ fn given_up(report: &Report, args: &GiveUp, accept_loss: &[String]) -> Result<Ve
     Ok(lost)
 }
 
-async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failure> {
-    let report = look(meta).await?;
+async fn discard(meta: &MetaClient, args: &DiscardArgs) -> Result<Report, Failure> {
+    let report = fetch_report(meta).await?;
     let volume_id = report.volume_id(&args.volume)?;
     let what = if report.has_newer_copy(volume_id) {
         "the late replicas, which may be newer,"
     } else {
         "all data"
     };
-    let question = format!("Erase {what} of volume {} for good?", report.volume_message(volume_id));
-    let answer = super::confirmed(meta, "discard the replicas", (&question, args.yes), async |meta| {
+    let prompt = format!("Erase {what} of volume {} for good?", report.volume_message(volume_id));
+    let response = super::run_confirmed(meta, "discard the replicas", (&prompt, args.yes), async |meta| {
         meta.discard_found(admin::DiscardFoundRequest { volume_id }).await
     });
-    answer.await.map(Report)
+    response.await.map(Report)
 }

@@ -3,7 +3,7 @@
 
 use cairn_api::admin;
 use cairn_api::admin::RecoveredState;
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::units::ByteSize;
 
@@ -159,7 +159,7 @@ impl Report {
 fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result<T, Failure> {
     let failure = match (found.next(), found.next()) {
         (Some(one), None) => return Ok(one),
-        (None, _) => Failure::new(Kind::NotFound, format!("the recovery knows no {what} `{text}`")),
+        (None, _) => Failure::new(FailureKind::NotFound, format!("the recovery knows no {what} `{text}`")),
         _ => Failure::usage(format!("`{text}` means more than one {what}")),
     };
     Err(failure.hint("`cairn meta recover status` shows the ids. Write `id:7` if a volume is named 7."))

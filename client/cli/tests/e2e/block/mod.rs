@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use cairn_export::AttachError;
-use cairn_export::block::{self, Attach, Disk, Driver, State};
+use cairn_export::block::{self, AttachRequest, Disk, Driver, State};
 use cairn_testkit::dev::{Dev, READY_BOUND};
 use cairn_testkit::linux::{self, Linux};
 use cairn_testkit::process::{Guarded, run};
@@ -109,9 +109,9 @@ async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_d
     assert!(wait_until(READY_BOUND, || dir.join("block").exists()));
     says(&dev, 3, &format!("attach nothing --block=loop --dir {at}"), "no volume");
 
-    let request = |disk| Attach {
+    let request = |disk| AttachRequest {
         driver: Driver::Loop,
-        ..Attach::new(disk)
+        ..AttachRequest::new(disk)
     };
     let by_name = request(Disk::Name("demo".to_string()));
     let (first, twin) = tokio::try_join!(block::attach(dir, &by_name), block::attach(dir, &by_name)).unwrap();
@@ -135,7 +135,7 @@ async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_d
     assert_eq!((&again.device, again.has_data), (&first, true));
     let foreign = block::attach(dir, &by_id("another")).await;
     assert!(matches!(foreign, Err(AttachError::NotFound(_))), "{foreign:?}");
-    let rival = Attach {
+    let rival = AttachRequest {
         label: "rival".to_string(),
         ..by_name.clone()
     };

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::process::run;
-use cairn_trust::whole_file;
+use cairn_trust::atomic_file;
 
 use super::browser::Browser;
 use super::{Server, Session, curl, fetch, has_tools};
@@ -134,7 +134,7 @@ fn observe(dev: &Dev, browser: &Browser) {
 fn serve_a_tenant(dev: &Dev, browser: &Browser) {
     ends(dev, 0, "tenant create alpha --volumes 5");
     let file = credential(dev, "team", "--role provisioner --tenant alpha");
-    whole_file::write(&dev.path().join("token"), 0o600, TOKEN).unwrap();
+    atomic_file::write(&dev.path().join("token"), 0o600, TOKEN).unwrap();
     let certify = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=console \
                    -addext subjectAltName=DNS:localhost -keyout key.pem -out cert.pem";
     run(Command::new("openssl").args(certify.split(' ')).current_dir(dev.path())).expect_success();

@@ -63,7 +63,7 @@ impl Host {
         config.kek_dir = None;
         let credential = dir.join("other.cairn");
         let text = must(dev, "access create other --role hypervisor,provisioner");
-        cairn_trust::whole_file::write(&credential, 0o600, &text).unwrap();
+        cairn_trust::atomic_file::write(&credential, 0o600, &text).unwrap();
         config.cluster.credential = Some(credential);
         fs::write(dir.join("cairn.toml"), config.to_toml()).unwrap();
         let mut export = Command::new(cairn());

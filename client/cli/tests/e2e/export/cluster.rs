@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cairn_api::{MetaClient, admin};
 use cairn_client::{Client, Credential};
-use cairn_export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, ListenAddress};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
@@ -123,8 +123,8 @@ impl Cluster {
 
     async fn export(&self) -> ExportServer {
         let config = ExportConfig {
-            listen: vec![Listen::Unix(self.path("nbd.sock"))],
-            words: "a test".to_string(),
+            listen: vec![ListenAddress::Unix(self.path("nbd.sock"))],
+            description: "a test".to_string(),
             ..Default::default()
         };
         ExportServer::start(MetaClient::of(&self.credential), config)

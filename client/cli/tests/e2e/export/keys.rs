@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cairn_api::{MetaClient, admin};
-use cairn_export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, ListenAddress};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig};
 use cairn_storage_node::process::Node;
 use cairn_testkit::nbd::Connection;
-use cairn_trust::{Certificate, Credential, draw_key};
+use cairn_trust::{Certificate, Credential, generate_key};
 use tokio::runtime::Runtime;
 
 use super::lone_meta;
@@ -45,7 +45,7 @@ impl Operator {
 
     /// A new principal with this role, or without a role the next key of one that exists.
     async fn issue(&self, name: &str, role: Option<&str>) -> Credential {
-        let key = draw_key();
+        let key = generate_key();
         let public_key = key.public().0.to_vec();
         let owner = name.to_string();
         let issued = match role {
@@ -117,7 +117,7 @@ impl Operator {
         self.meta.create_volume(demo).await.unwrap();
         let meta = MetaClient::of(&self.issue("holder", Some("hypervisor")).await);
         let config = ExportConfig {
-            listen: vec![Listen::Unix(socket.into())],
+            listen: vec![ListenAddress::Unix(socket.into())],
             ..Default::default()
         };
         (meta.clone(), ExportServer::start(meta, config).await.unwrap())

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use cairn_api::{MetaClient, admin, internal};
 use cairn_client::driver::OpenError;
 use cairn_client::{Client, Credential};
-use cairn_export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
+use cairn_export::{ExportConfig, ExportError, ExportServer, ListenAddress, ListenError};
 use cairn_testkit::tools;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -75,8 +75,8 @@ impl Meta {
 
     fn export_config(&self) -> ExportConfig {
         ExportConfig {
-            listen: vec![Listen::Unix(self.socket())],
-            words: "a test".to_string(),
+            listen: vec![ListenAddress::Unix(self.socket())],
+            description: "a test".to_string(),
             ..Default::default()
         }
     }

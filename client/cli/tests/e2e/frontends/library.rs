@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use cairn_client::driver::Ended;
+use cairn_client::driver::ShutdownSummary;
 use cairn_client::keys::Keks;
 use cairn_client::volume::api::VolumeError;
 use cairn_client::{Client, Credential, Volume};
@@ -68,7 +68,7 @@ impl Server for Library {
         let clients = self.clients.values().cloned();
         let endings: Vec<Ending> = clients.map(|client| cluster.stop(client.shut_down())).collect();
         cluster.stop(async {
-            let mut sum = Ended::default();
+            let mut sum = ShutdownSummary::default();
             for ending in endings {
                 let ended = ending.await.unwrap()?;
                 sum.unfinished += ended.unfinished;

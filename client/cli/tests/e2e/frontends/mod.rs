@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Waker};
 
-use cairn_client::driver::{Died, Ended};
+use cairn_client::driver::{ShutdownSummary, ThreadDied};
 use cairn_client::{Credential, MetaClient};
-use cairn_export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, ListenAddress};
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::ANSWER_BOUND;
 use cairn_testkit::process::{self, run};
@@ -76,7 +76,7 @@ trait Guest {
     }
 }
 
-type Ending = tokio::task::JoinHandle<Result<Ended, Died>>;
+type Ending = tokio::task::JoinHandle<Result<ShutdownSummary, ThreadDied>>;
 
 struct Cluster {
     runtime: Runtime,
@@ -101,7 +101,7 @@ impl Cluster {
 
     fn start_export(&self, rights: Rights) -> ExportServer {
         let config = ExportConfig {
-            listen: vec![Listen::Unix(self.dir().join("nbd.sock"))],
+            listen: vec![ListenAddress::Unix(self.dir().join("nbd.sock"))],
             dir: Some(self.dir()),
             only: (rights == Rights::None).then(|| ["another".to_string()].into()),
             read_only: rights == Rights::Read,
@@ -128,14 +128,14 @@ impl Cluster {
         }
     }
 
-    fn stop(&self, shut_down: impl Future<Output = Result<Ended, Died>> + Send + 'static) -> Ending {
+    fn stop(&self, shut_down: impl Future<Output = Result<ShutdownSummary, ThreadDied>> + Send + 'static) -> Ending {
         self.runtime.spawn(Cluster::begin(shut_down))
     }
 
     /// Nothing was given up, and each attachment was released.
     #[track_caller]
     fn assert_ends_well(&self, ending: Ending) {
-        assert_eq!(self.runtime.block_on(ending).unwrap(), Ok(Ended::default()));
+        assert_eq!(self.runtime.block_on(ending).unwrap(), Ok(ShutdownSummary::default()));
     }
 }
 

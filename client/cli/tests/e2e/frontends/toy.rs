@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
-use cairn_client::driver::Running;
+use cairn_client::driver::DriverHandle;
 use cairn_testkit::nbd::ANSWER_BOUND;
 
 use super::{Cluster, Ending, Guest, Rights, Server, VOLUMES, suite};
@@ -17,7 +17,7 @@ fn passes_the_suite() {
     suite::<Toy>();
 }
 
-struct Toy(Option<Running>);
+struct Toy(Option<DriverHandle>);
 
 impl Server for Toy {
     const TELLS_GROWTH: bool = true;

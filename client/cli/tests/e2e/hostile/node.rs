@@ -1,6 +1,6 @@
 //! A node with a valid credential tells meta that the metadata is an old copy (rule T1).
 
-use cairn_proto::found::FoundVolume;
+use cairn_proto::volume_report::VolumeReport;
 
 use super::*;
 
@@ -36,12 +36,14 @@ impl Liar {
                 ..Default::default()
             };
             let layout = cairn_proto::layout::Layout::new(1, 64 << 20).unwrap();
-            let config =
-                config
-                    .read()
-                    .unwrap()
-                    .sign(&own.key, own.cluster, GroupId { volume, index: GROUP }, layout, false);
-            internal::FoundVolume::from(&FoundVolume {
+            let config = config.to_config().unwrap().sign(
+                &own.key,
+                own.cluster,
+                GroupId { volume, index: GROUP },
+                layout,
+                false,
+            );
+            internal::FoundVolume::from(&VolumeReport {
                 volume,
                 sealed: Generation::NONE,
                 descriptor: None,

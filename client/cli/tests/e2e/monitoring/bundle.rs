@@ -11,7 +11,7 @@ use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{run, signal};
 use cairn_testkit::wait::wait_until;
-use cairn_trust::{Credential, whole_file};
+use cairn_trust::{Credential, atomic_file};
 use rustix::process::Signal;
 
 use crate::support::cluster::{WHOLE_BOUND, ends, json, log_of, says, wait_healthy};
@@ -124,7 +124,7 @@ fn a_bundle_has_all_hosts_and_no_key_no_token_and_no_guest_data() {
 fn give_the_export_secrets(dev: &Dev) {
     let path = dev.path().join("conf/export.toml");
     let token = dev.path().join("token");
-    whole_file::write(&token, 0o600, HTTP_TOKEN).unwrap();
+    atomic_file::write(&token, 0o600, HTTP_TOKEN).unwrap();
     let mut config = Config::load(&path).unwrap();
     (config.process.http_token_file, config.process.log) = (Some(token), Some("trace".into()));
     for (command, logged) in [

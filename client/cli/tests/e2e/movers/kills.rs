@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cairn_offsite::limits::SECTION_BYTES;
+use cairn_backup::limits::SECTION_BYTES;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
 use cairn_testkit::process::{freeze, resume};
 use cairn_testkit::rng::Rng;

@@ -255,7 +255,7 @@ fn metadata(dev: &Dev) {
     ends(dev, 0, "backup create _metadata --to local");
     let file = dev.path().join("metadata.raw");
     ends(dev, 0, &format!("backup export _metadata@latest -o {}", file.display()));
-    let state = cairn_meta::backup::Backup::load(&file).unwrap().state;
+    let state = cairn_meta::metadata_backup::Backup::load(&file).unwrap().state;
     assert!(state.volumes().values().any(|it| it.name == "only-in-the-second"));
 }
 

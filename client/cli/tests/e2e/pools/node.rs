@@ -19,7 +19,7 @@ use cairn_testkit::nbd::Connection;
 use cairn_testkit::tls::{self, TlsStream};
 use cairn_trust::Identity;
 use cairn_trust::rustls::ClientConnection;
-use cairn_trust::tls::{Expect, client_config, server_name};
+use cairn_trust::tls::{ServerIdentity, client_config, server_name};
 
 use super::*;
 use crate::support::cluster::metric;
@@ -62,7 +62,7 @@ impl Hypervisor {
             identity: client.identity().clone(),
             card: DeviceCard::decode(&mut Reader::new(&attached.devices[0].card)).unwrap(),
             capability: Capability::decode(&mut Reader::new(&attached.capability)).unwrap(),
-            config: attached.groups[0].read().unwrap(),
+            config: attached.groups[0].to_config().unwrap(),
         }
     }
 
@@ -113,7 +113,7 @@ impl Hypervisor {
             version: Version::new(generation, Seq::new(1).unwrap()),
             stable: Version::ZERO,
             data: WriteData::Data { bytes, checksums },
-            puts_back: false,
+            is_undo: false,
         })
     }
 }
@@ -148,7 +148,7 @@ fn a_handshake_outlasts_a_flood_from_its_own_address() {
     let config = client_config(
         &host.identity,
         &host.identity.key(),
-        Expect::Keys(host.card.keys().to_vec()),
+        ServerIdentity::Keys(host.card.keys().to_vec()),
     );
     let mut session = ClientConnection::new(Arc::new(config), server_name()).unwrap();
     let mut socket = connect();

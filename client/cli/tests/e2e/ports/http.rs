@@ -8,7 +8,7 @@ use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::process::{PROGRAM_BOUND, run};
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
-use cairn_trust::whole_file;
+use cairn_trust::atomic_file;
 
 use super::assert_refused;
 use crate::support::export::port_after;
@@ -36,11 +36,11 @@ fn metrics_need_tls_and_a_token_except_on_loopback() {
     assert_refused(&mut export, "need a token");
     export.arg("--http-token-file").arg(&token);
     for (mode, text, words) in [(0o644, TOKEN, "can be read by others"), (0o600, "\n", "has no token")] {
-        whole_file::write(&token, mode, text).unwrap();
+        atomic_file::write(&token, mode, text).unwrap();
         let ran = run(&mut export);
         assert!(ran.status.code() == Some(2) && ran.err.contains(words), "{ran:#?}");
     }
-    whole_file::write(&token, 0o600, &format!("{TOKEN}\n")).unwrap();
+    atomic_file::write(&token, 0o600, &format!("{TOKEN}\n")).unwrap();
 
     for (part, metric) in [
         ("export", "cairn_export_"),

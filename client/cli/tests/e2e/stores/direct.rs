@@ -68,7 +68,7 @@ fn backups_are_listed_exported_verified_and_swept_without_a_cluster() {
 fn a_reader_without_our_code_gets_the_same(sh: &Shell) {
     let imported = tools::run("/usr/bin/python3", &["-c", "import cryptography, zstandard"]);
     if imported.is_ok() || tools::skip("needs the packages python3-cryptography and python3-zstandard") {
-        let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/../offsite/read_backup.py");
+        let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/read_backup.py");
         sh.ok(&format!("{reader} nas backup.kek db@latest py.raw; cmp py.raw db.raw"));
     }
 }

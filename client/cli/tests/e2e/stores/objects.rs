@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use cairn_backup::ObjectStore;
 use cairn_cli::config::Config;
-use cairn_offsite::ObjectStore;
 use cairn_stores::Remote;
 use cairn_testkit::s3::Server;
 

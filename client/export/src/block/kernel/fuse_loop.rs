@@ -16,7 +16,7 @@ use crate::limits::BLOCK_STEP_DEADLINE;
 const OLDSTYLE_MAGIC: u64 = 0x4202_8186_1253;
 
 /// Sends the NBD oldstyle handshake, to which the client does not reply.
-pub(super) fn greet(device: &Device, mut socket: &UnixStream) -> io::Result<()> {
+pub(super) fn send_handshake(device: &Device, mut socket: &UnixStream) -> io::Result<()> {
     let mut greeting = [*b"NBDMAGIC", OLDSTYLE_MAGIC.to_be_bytes(), device.size.to_be_bytes()].concat();
     greeting.extend(u32::from(transmission_flags(device)).to_be_bytes());
     greeting.extend([0; 124]);

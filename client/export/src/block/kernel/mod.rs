@@ -45,7 +45,7 @@ pub(super) fn check(driver: Driver) -> io::Result<()> {
 pub(super) fn socket_pair(device: &Device) -> io::Result<(UnixStream, UnixStream)> {
     let (own, theirs) = UnixStream::pair()?;
     if device.driver == Driver::Loop {
-        fuse_loop::greet(device, &own)?;
+        fuse_loop::send_handshake(device, &own)?;
     }
     for end in [&own, &theirs] {
         rustix::net::sockopt::set_socket_send_buffer_size(end, BLOCK_SOCKET_BYTES)?;

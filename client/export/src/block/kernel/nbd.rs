@@ -86,12 +86,12 @@ pub(super) fn close_last(device: &Device, file: fs::File) -> io::Result<bool> {
     reconfigure(device, number(CLIENT_FLAGS, DISCONNECT_ON_CLOSE))?;
     drop(file);
     wait(BLOCK_CLOSE_DEADLINE, || Ok(!is_ours(device)?))?;
-    Ok(!keep(device)?)
+    Ok(!persist(device)?)
 }
 
 /// Clears `DISCONNECT_ON_CLOSE` so that the device survives its last close. Returns false if the device no longer
 /// exists.
-pub(in crate::block) fn keep(device: &Device) -> io::Result<bool> {
+pub(in crate::block) fn persist(device: &Device) -> io::Result<bool> {
     reconfigure(device, number(CLIENT_FLAGS, 0))
 }
 
@@ -111,7 +111,7 @@ fn reconfigure(device: &Device, change: Vec<u8>) -> io::Result<bool> {
     }
     match open()?.call(RECONFIGURE, &[index(device)?, backend(device), change]) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(false),
-        answer => answer.map(|_| true),
+        result => result.map(|_| true),
     }
 }
 

@@ -26,8 +26,8 @@ impl Family {
         let id = libc::GENL_ID_CTRL as u16;
         let mut family = Family { socket, id };
         let name = attribute(libc::CTRL_ATTR_FAMILY_NAME as u16, format!("{name}\0"));
-        let answer = family.call(libc::CTRL_CMD_GETFAMILY as u8, &[name])?;
-        family.id = u16::from_ne_bytes(find(&answer, libc::CTRL_ATTR_FAMILY_ID as u16)?);
+        let response = family.call(libc::CTRL_CMD_GETFAMILY as u8, &[name])?;
+        family.id = u16::from_ne_bytes(find(&response, libc::CTRL_ATTR_FAMILY_ID as u16)?);
         Ok(family)
     }
 
@@ -41,7 +41,7 @@ impl Family {
         request.extend([command, 1, 0, 0]);
         request.extend(attributes);
         write(&self.socket, &request)?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut buf = [0; NETLINK_BYTES_MAX];
         loop {
             let count = retry_on_intr(|| read(&self.socket, &mut buf[..]))?;
@@ -49,11 +49,11 @@ impl Family {
             // The acknowledgement comes last, as an error message with code 0.
             if u16::from_ne_bytes(field(message, 4)?) == libc::NLMSG_ERROR as u16 {
                 return match i32::from_ne_bytes(field(message, HEADER_BYTES)?) {
-                    0 => Ok(answer),
+                    0 => Ok(response),
                     error => Err(io::Error::from_raw_os_error(-error)),
                 };
             }
-            answer = message.get(HEADERS_BYTES..).unwrap_or_default().to_vec();
+            response = message.get(HEADERS_BYTES..).unwrap_or_default().to_vec();
         }
     }
 }

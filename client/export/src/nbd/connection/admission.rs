@@ -1,4 +1,4 @@
-//! Authentication of NBD connections: how a connection obtains and loses its [`Pass`], the set of volumes that it may
+//! Authentication of NBD connections: how a connection obtains and loses its [`Authorization`], the set of volumes that it may
 //! open.
 //!
 //! A connection without a pass is an *unauthenticated peer*. Such peers are subject to [`cairn_trust::limits`] and do
@@ -15,50 +15,50 @@ use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tls::server_config;
 use cairn_wire::tls::Tls;
 
-use super::{Connection, Over};
-use crate::access::{Access, Pass};
+use super::{Connection, EndReason};
+use crate::access::{Access, Authorization};
 use crate::limits::{HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, NBD_CONNECTIONS_DEFAULT, TLS_STEPS_MAX};
-use crate::nbd::places::{Client, Places};
 use crate::nbd::protocol::TlsMode;
+use crate::nbd::slots::{Client, ConnectionSlots};
 
 /// The peer of a connection, as reported by the kernel.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Caller {
+pub(super) enum PeerOrigin {
     /// A local user on a Unix socket, by user id.
     User(u32),
     Tcp(SocketAddr),
 }
 
-impl Caller {
-    pub(super) fn of(stream: &Stream) -> io::Result<Caller> {
+impl PeerOrigin {
+    pub(super) fn of(stream: &Stream) -> io::Result<PeerOrigin> {
         Ok(match stream {
-            Stream::Tcp(stream) => Caller::Tcp(stream.peer_addr()?),
-            Stream::Unix(stream) => Caller::User(cairn_wire::local::peer_user(stream)?),
+            Stream::Tcp(stream) => PeerOrigin::Tcp(stream.peer_addr()?),
+            Stream::Unix(stream) => PeerOrigin::User(cairn_wire::local::peer_user(stream)?),
         })
     }
 
     pub(super) fn tls_mode(self, access: &Access) -> TlsMode {
         match self {
-            Caller::User(_) => TlsMode::Off,
-            Caller::Tcp(_) if access.plain_tcp => TlsMode::Optional,
-            Caller::Tcp(_) => TlsMode::Required,
+            PeerOrigin::User(_) => TlsMode::Off,
+            PeerOrigin::Tcp(_) if access.plain_tcp => TlsMode::Optional,
+            PeerOrigin::Tcp(_) => TlsMode::Required,
         }
     }
 
     /// Returns the IP address under which an unauthenticated peer is counted. All local users share one address.
     fn address(self) -> IpAddr {
         match self {
-            Caller::User(_) => Ipv4Addr::UNSPECIFIED.into(),
-            Caller::Tcp(address) => address.ip(),
+            PeerOrigin::User(_) => Ipv4Addr::UNSPECIFIED.into(),
+            PeerOrigin::Tcp(address) => address.ip(),
         }
     }
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for PeerOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Caller::User(id) => write!(f, "user {id}"),
-            Caller::Tcp(address) => address.fmt(f),
+            PeerOrigin::User(id) => write!(f, "user {id}"),
+            PeerOrigin::Tcp(address) => address.fmt(f),
         }
     }
 }
@@ -69,7 +69,7 @@ pub(crate) struct Admission {
     /// Connections that have not authenticated. All of them run on the first I/O thread.
     pending: PendingConnections<Address>,
     /// Slots of the authorized connections, which may have moved to other threads.
-    pub(super) places: Places,
+    pub(super) slots: ConnectionSlots,
     /// Number of TLS handshake steps in the current event loop iteration, and the start time of that iteration.
     tls_steps: (u32, Time),
     /// Earliest time for the next log warning that clients are waiting for the metadata servers.
@@ -77,7 +77,7 @@ pub(crate) struct Admission {
 }
 
 /// Message that tells an unauthenticated peer's connection to close, because a newer peer has taken its slot.
-pub(super) struct Displaced;
+pub(super) struct EvictionNotice;
 
 impl Admission {
     /// Counts one TLS handshake step. Returns false if the step must wait for the next event loop iteration.
@@ -90,51 +90,54 @@ impl Admission {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.release_place();
+        self.release_slot();
     }
 }
 
 impl Connection {
     /// Describes the client for log messages.
-    pub(super) fn who(&self) -> String {
-        match self.pass.peer() {
+    pub(super) fn describe_client(&self) -> String {
+        match self.authorization.peer() {
             Some(peer) => format!("`{}` at {}", peer.claims.name, self.caller),
             None => self.caller.to_string(),
         }
     }
 
-    fn take_place(&mut self, pass: &Pass) -> Result<(), String> {
+    fn acquire_slot(&mut self, pass: &Authorization) -> Result<(), String> {
         let (client, process) = match (pass.peer(), self.caller) {
             (Some(peer), _) => (Client::Certificate(peer.fingerprint), None),
-            (None, Caller::User(id)) => (Client::User(id), cairn_wire::local::peer_process(&self.channel.stream)),
-            (None, Caller::Tcp(address)) => (Client::Address(address.ip()), None),
+            (None, PeerOrigin::User(id)) => (Client::User(id), cairn_wire::local::peer_process(&self.channel.stream)),
+            (None, PeerOrigin::Tcp(address)) => (Client::Address(address.ip()), None),
         };
         let total = self.export.config.nbd_connections.unwrap_or(NBD_CONNECTIONS_DEFAULT);
-        let place = self.export.admission().places.take(total, client, process);
-        self.place = Some(place.map_err(|why| match pass.peer() {
+        let place = self.export.admission().slots.acquire(total, client, process);
+        self.slot = Some(place.map_err(|why| match pass.peer() {
             Some(peer) => format!("`{}`: {why}", peer.claims.name),
             None => why,
         })?);
         Ok(())
     }
 
-    fn release_place(&mut self) {
-        if let Some(place) = self.place.take() {
-            self.export.admission().places.release(place);
+    fn release_slot(&mut self) {
+        if let Some(place) = self.slot.take() {
+            self.export.admission().slots.release(place);
         }
     }
 
     pub(super) fn is_unauthenticated(&self) -> bool {
-        matches!(self.pass, Pass::Nothing)
+        matches!(self.authorization, Authorization::NoVolumes)
     }
 
     /// Authorizes a new connection if it needs no certificate, and otherwise registers it as unauthenticated.
-    pub(super) fn welcome(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn begin_admission(&mut self, cx: &mut Context<'_>) {
         let access = &self.export.config.access;
         match self.caller {
-            Caller::User(user) => self.admit(cx, Pass::of_user(access, rustix::process::geteuid().as_raw(), user)),
-            Caller::Tcp(_) if access.plain_tcp => self.admit(cx, Ok(Pass::Everything)),
-            Caller::Tcp(_) => {}
+            PeerOrigin::User(user) => self.admit(
+                cx,
+                Authorization::for_user(access, rustix::process::geteuid().as_raw(), user),
+            ),
+            PeerOrigin::Tcp(_) if access.plain_tcp => self.admit(cx, Ok(Authorization::AllVolumes)),
+            PeerOrigin::Tcp(_) => {}
         }
         if self.is_unauthenticated() {
             self.enter_pending(cx);
@@ -142,33 +145,33 @@ impl Connection {
     }
 
     fn enter_pending(&mut self, cx: &Context<'_>) {
-        self.pass = Pass::Nothing;
-        self.release_place();
+        self.authorization = Authorization::NoVolumes;
+        self.release_slot();
         self.deadline = cx.now() + UNAUTHENTICATED_TIMEOUT;
         let displaced = self
             .export
             .admission()
             .pending
-            .enter(cx.address(), self.caller.address());
+            .admit(cx.address(), self.caller.address());
         if let Some(displaced) = displaced {
-            displaced.send(Displaced);
+            displaced.send(EvictionNotice);
         }
     }
 
     pub(super) fn leave_pending(&self, cx: &Context<'_>) {
-        self.export.admission().pending.leave(&cx.address());
+        self.export.admission().pending.remove(&cx.address());
     }
 
-    /// Grants `pass` to the connection. If `pass` is an error or a connection limit is reached, all further options are
+    /// Grants `authorization` to the connection. If `authorization` is an error or a connection limit is reached, all further options are
     /// rejected with the error message.
-    fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Pass, String>) {
-        match pass.and_then(|pass| self.take_place(&pass).map(|()| pass)) {
+    fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Authorization, String>) {
+        match pass.and_then(|pass| self.acquire_slot(&pass).map(|()| pass)) {
             Ok(pass) => {
                 self.leave_pending(cx);
-                (self.pass, self.deadline) = (pass, cx.now() + HANDSHAKE_IDLE);
+                (self.authorization, self.deadline) = (pass, cx.now() + HANDSHAKE_IDLE);
             }
             Err(message) => {
-                self.note_refusal(cx, &message);
+                self.record_refusal(cx, &message);
                 self.was_refused = true;
                 self.handshake().deny(message);
             }
@@ -187,7 +190,7 @@ impl Connection {
 
     /// Performs one read during the NBD handshake. Returns `None` if the connection must wait for the next event loop
     /// iteration.
-    pub(super) fn read_options(&mut self, cx: &mut Context<'_>) -> Result<Option<ReadOutcome>, Over> {
+    pub(super) fn read_options(&mut self, cx: &mut Context<'_>) -> Result<Option<ReadOutcome>, EndReason> {
         let was_handshaking = self.channel.is_tls_handshaking();
         if was_handshaking && !self.export.admission().take_tls_step(cx.now()) {
             return Ok(None);
@@ -196,15 +199,15 @@ impl Connection {
         let outcome = self.channel.read_into(&mut buf, &mut [], cx.calls())?;
         if was_handshaking && !self.channel.is_tls_handshaking() {
             let certificate = self.channel.tls().and_then(Tls::peer_certificate);
-            let pass = Pass::of_certificate(cx.identity(), certificate);
+            let pass = Authorization::for_certificate(cx.identity(), certificate);
             self.admit(cx, pass);
         }
         if self.is_unauthenticated() {
             if self.channel.received_bytes() > UNAUTHENTICATED_BYTES_MAX as u64 {
-                return Err(Over::Unauthenticated("it sent too much"));
+                return Err(EndReason::Unauthenticated("it sent too much"));
             }
             if self.channel.received_bytes() > 0 {
-                self.export.admission().pending.heard(&cx.address());
+                self.export.admission().pending.mark_active(&cx.address());
             }
         } else if outcome.count() > 0 {
             self.deadline = cx.now() + HANDSHAKE_IDLE;
@@ -213,9 +216,9 @@ impl Connection {
         Ok(Some(outcome))
     }
 
-    pub(super) fn note_refusal(&self, cx: &mut Context<'_>, message: &dyn fmt::Display) {
+    pub(super) fn record_refusal(&self, cx: &mut Context<'_>, message: &dyn fmt::Display) {
         if self.export.count_refusal(cx) {
-            tracing::warn!(from = %self.who(), "an NBD client is refused: {message}");
+            tracing::warn!(from = %self.describe_client(), "an NBD client is refused: {message}");
         }
     }
 }

@@ -5,10 +5,10 @@ use cairn_client::core::api::{MetaError, VolumeDescription};
 use cairn_client::driver::OpenError;
 use cairn_client::driver::limits::WARNING_PERIOD;
 use cairn_client::fencing::api::ClaimMode;
-use cairn_client::frontend::{Base, Bases, Context, Lookup, Tag, disk_id};
+use cairn_client::frontend::{BaseRelation, Bases, Context, Lookup, Tag, disk_id};
 use cairn_proto::ids::VolumeId;
 
-use super::{Caller, Connection, Over, Stage};
+use super::{Connection, EndReason, PeerOrigin, Stage};
 use crate::access::volume_of;
 use crate::limits::{BITMAPS_DEADLINE, DESCRIBE_PAUSE, HANDSHAKE_IDLE};
 use crate::nbd::protocol::limits::LISTED_EXPORTS_MAX;
@@ -21,9 +21,9 @@ use crate::takeover::Disk;
 
 impl Connection {
     /// Executes the handshake's actions until it has to wait or the client has selected an export.
-    pub(super) fn take_options(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+    pub(super) fn take_options(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
         while self.closing.is_none()
-            && self.chosen.is_none()
+            && self.negotiated.is_none()
             && let Some(action) = self.handshake().poll_action()
         {
             match action {
@@ -35,17 +35,17 @@ impl Connection {
                     let is_sent =
                         self.select(&export) && cx.list_bases(Tag(0), Some(&self.name), BITMAPS_DEADLINE).is_ok();
                     if !is_sent {
-                        self.handshake().bitmaps(&[]);
+                        self.handshake().supply_bitmaps(&[]);
                     }
                 }
                 HandshakeAction::Describe(export) => {
                     self.id = split_name(&export).1;
                     match self.select(&export) {
                         true => cx.describe(&self.name, Lookup::NameOrOpen),
-                        false => self.handshake().description(Err(Refusal::Unknown)),
+                        false => self.handshake().supply_description(Err(Refusal::Unknown)),
                     }
                 }
-                HandshakeAction::Transmission(negotiated) => self.choose(cx, negotiated)?,
+                HandshakeAction::Transmission(negotiated) => self.open_selected(cx, negotiated)?,
             }
         }
         Ok(())
@@ -68,27 +68,27 @@ impl Connection {
         served.map(|name| self.name = name).is_some()
     }
 
-    pub(super) fn listed(&mut self, answer: Result<Vec<(String, VolumeId)>, MetaError>) {
-        let names = answer.map(|mut volumes| {
-            volumes.retain(|(name, id)| self.export.serves(name) && self.pass.opens(name, Some(*id)));
+    pub(super) fn handle_export_list(&mut self, result: Result<Vec<(String, VolumeId)>, MetaError>) {
+        let names = result.map(|mut volumes| {
+            volumes.retain(|(name, id)| self.export.serves(name) && self.authorization.may_open(name, Some(*id)));
             if volumes.len() > LISTED_EXPORTS_MAX {
                 volumes.retain(|(name, _)| volume_of(name) == name);
             }
             volumes.into_iter().map(|(name, _)| name).collect()
         });
         let names = names.map_err(|error| Refusal::Unavailable(error.to_string()));
-        self.handshake().catalogue(names);
+        self.handshake().supply_exports(names);
     }
 
     /// Passes the dirty bitmaps to the handshake: one for each snapshot or bookmark that the disk descends from. If the
     /// metadata servers did not respond the list is empty, because the client must still get `base:allocation`.
-    pub(super) fn bitmaps_listed(&mut self, answer: Result<Bases, MetaError>) {
-        if let Err(error @ MetaError::Unreachable(_)) = &answer {
+    pub(super) fn handle_bitmap_list(&mut self, result: Result<Bases, MetaError>) {
+        if let Err(error @ MetaError::Unreachable(_)) = &result {
             tracing::warn!(export = self.name, "an NBD client gets no dirty bitmaps: {error}");
         }
-        let bases = answer
+        let bases = result
             .ok()
-            .filter(|bases| self.pass.opens(&self.name, Some(bases.disk.0)));
+            .filter(|bases| self.authorization.may_open(&self.name, Some(bases.disk.0)));
         if self.handshake().is_selecting() {
             self.bitmaps_of = bases.as_ref().map(|bases| bases.disk);
         }
@@ -96,32 +96,32 @@ impl Connection {
             .into_iter()
             .flat_map(|bases| bases.by_name)
             .filter_map(|(name, base)| match base {
-                Base::Ancestor(above) => Some(Bitmap { name, above }),
-                Base::OtherLine(..) | Base::Unusable => None,
+                BaseRelation::Ancestor(above) => Some(Bitmap { name, above }),
+                BaseRelation::OtherBranch(..) | BaseRelation::Unusable => None,
             });
-        self.handshake().bitmaps(&bitmaps.collect::<Vec<_>>());
+        self.handshake().supply_bitmaps(&bitmaps.collect::<Vec<_>>());
     }
 
-    pub(super) fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
+    pub(super) fn handle_lookup(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
         let read_only = self.export.is_read_only(&self.name);
-        let info = match answer {
+        let info = match result {
             Ok(volume) => {
-                let place = self.place.expect("only a connection with a pass hears of a volume");
+                let place = self.slot.expect("only a connection with a pass hears of a volume");
                 let chosen = self
                     .export
                     .admission()
-                    .places
-                    .choose(place, disk_id(&volume), read_only);
-                let size = self.described.insert(volume).size.0;
-                let chosen = chosen.inspect_err(|why| self.note_refusal(cx, &format_args!("`{}`: {why}", self.name)));
+                    .slots
+                    .assign_disk(place, disk_id(&volume), read_only);
+                let size = self.description.insert(volume).size.0;
+                let chosen = chosen.inspect_err(|why| self.record_refusal(cx, &format_args!("`{}`: {why}", self.name)));
                 chosen.map(|()| ExportInfo { size, read_only }).map_err(Refusal::Denied)
             }
             Err(why @ (OpenError::Unreachable(_) | OpenError::Withheld)) if !self.readiness.closed => {
-                return self.describe_later(cx, &why);
+                return self.schedule_lookup_retry(cx, &why);
             }
-            Err(OpenError::NotFound(_)) if !self.pass.opens(&self.name, None) => {
-                let refusal = self.pass.refusal(&self.name);
-                self.note_refusal(cx, &refusal);
+            Err(OpenError::NotFound(_)) if !self.authorization.may_open(&self.name, None) => {
+                let refusal = self.authorization.denial_message(&self.name);
+                self.record_refusal(cx, &refusal);
                 Err(Refusal::Denied(refusal))
             }
             Err(OpenError::NotFound(_)) => Err(Refusal::Unknown),
@@ -129,13 +129,13 @@ impl Connection {
             Err(error) => Err(Refusal::Unavailable(error.to_string())),
         };
         let is_single = self.is_remote() && !read_only;
-        self.handshake().set_single(is_single);
-        self.handshake().description(info);
+        self.handshake().set_single_connection(is_single);
+        self.handshake().supply_description(info);
     }
 
     /// Schedules a retry of the volume lookup instead of rejecting the client. After a power failure the metadata
     /// servers may start last, and a VM whose disk was rejected does not restart by itself.
-    fn describe_later(&mut self, cx: &Context<'_>, why: &OpenError) {
+    fn schedule_lookup_retry(&mut self, cx: &Context<'_>, why: &OpenError) {
         let now = cx.now();
         (self.deadline, self.describe_at) = (now + HANDSHAKE_IDLE, Some(now + DESCRIBE_PAUSE));
         let next_log = &mut self.export.admission().next_wait_log;
@@ -147,9 +147,9 @@ impl Connection {
 
     /// Opens the volume that the client has selected. The final handshake reply stays in the outbox, so the client
     /// receives it only once the volume is open.
-    fn choose(&mut self, cx: &mut Context<'_>, negotiated: Negotiated) -> Result<(), Over> {
+    fn open_selected(&mut self, cx: &mut Context<'_>, negotiated: Negotiated) -> Result<(), EndReason> {
         let volume = self
-            .described
+            .description
             .clone()
             .expect("an export is chosen after it was described");
         let has_bitmaps = negotiated
@@ -158,15 +158,15 @@ impl Connection {
             .any(|it| *it != protocol::Context::Allocation);
         if has_bitmaps && self.bitmaps_of != Some(disk_id(&volume)) {
             let why = "another disk has got its name since the dirty bitmaps were selected";
-            return Err(Over::Closed(CloseReason::Refused(why.to_string())));
+            return Err(EndReason::Closed(CloseReason::Refused(why.to_string())));
         }
         if !self
-            .member
-            .enter(Disk::new(disk_id(&volume), &self.name, negotiated.info.read_only))
+            .registration
+            .register_disk(Disk::new(disk_id(&volume), &self.name, negotiated.info.read_only))
         {
-            return Err(Over::Shutdown);
+            return Err(EndReason::Shutdown);
         }
-        self.chosen = Some(negotiated);
+        self.negotiated = Some(negotiated);
         cx.open(volume);
         Ok(())
     }
@@ -177,35 +177,35 @@ impl Connection {
             return self.resume_transmission(cx, &state);
         }
         let process = match self.caller {
-            Caller::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
-            Caller::Tcp(_) => None,
+            PeerOrigin::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
+            PeerOrigin::Tcp(_) => None,
         };
         let guest = cx.name_guest(self.id.as_deref(), process, self.caller);
         let mode = claim_mode(&guest, self.is_remote());
         let name = &volume.name;
         if mode == ClaimMode::Direct && !self.export.is_read_only(name) {
-            let who = &guest.words;
+            let who = &guest.description;
             tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
         }
-        self.export.roster.note_guest(volume.id, &guest);
+        self.export.roster.record_guest(volume.id, &guest);
         self.guest = guest.clone();
         cx.begin_session(guest, mode, None);
-        let negotiated = self.chosen.take().expect("a volume is opened when it is chosen");
+        let negotiated = self.negotiated.take().expect("a volume is opened when it is chosen");
         let rest = std::mem::take(self.handshake()).into_rest();
-        self.channel.widen();
+        self.channel.grow_receive_buffer();
         tracing::debug!(
             export = name,
             structured = negotiated.structured,
             "an NBD connection started"
         );
         let mut transmission = Transmission::new(negotiated, &rest, TransmissionLimits::default());
-        transmission.set_paused(self.member.is_paused());
+        transmission.set_paused(self.registration.is_paused());
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
     /// Returns whether this is a TCP client with a guest ID. Each connection of such a client claims the volume
     /// separately (D4).
     pub(super) fn is_remote(&self) -> bool {
-        self.id.is_some() && matches!(self.caller, Caller::Tcp(_))
+        self.id.is_some() && matches!(self.caller, PeerOrigin::Tcp(_))
     }
 }

@@ -12,14 +12,14 @@ use cairn_proto::ids::{GuestName, Version};
 
 use super::{CLAIM, Connection, Stage};
 use crate::nbd::protocol::{self, ExportInfo, Negotiated, Transmission, TransmissionLimits};
-use crate::shared::{Shared, claim_mode, split_name};
-use crate::takeover::{self, Client, NbdClient, Parcel};
+use crate::shared::{ExportState, claim_mode, split_name};
+use crate::takeover::{self, Client, NbdClient, PassedConnection};
 
 /// Starts serving an NBD connection received from the old process.
 pub(crate) fn adopt(
     cx: &mut Context<'_>,
-    export: &Arc<Shared>,
-    Parcel { state, socket }: Parcel,
+    export: &Arc<ExportState>,
+    PassedConnection { state, socket }: PassedConnection,
     volume: Box<VolumeDescription>,
 ) -> io::Result<()> {
     let Client::Nbd(client) = &state.client else {
@@ -34,7 +34,7 @@ pub(crate) fn adopt(
             .map_or(protocol::Context::Allocation, protocol::Context::Dirty)
     };
     let mut connection = Connection::new(export.clone(), stream, cx.now())?;
-    connection.chosen = Some(Negotiated {
+    connection.negotiated = Some(Negotiated {
         export: client.export.clone(),
         info: ExportInfo {
             size: client.size,
@@ -46,11 +46,11 @@ pub(crate) fn adopt(
     connection.guest = Guest {
         name: GuestName(client.guest),
         process: client.process,
-        words: client.description.clone(),
+        description: client.description.clone(),
         ..Guest::default()
     };
     (connection.name, connection.id) = (state.disk.name.clone(), split_name(&client.export).1);
-    (connection.probes, connection.described) = (client.probes, Some(volume));
+    (connection.probes, connection.description) = (client.probes, Some(volume));
     connection.adopted = Some(state);
     cx.add(connection)
 }
@@ -59,22 +59,26 @@ impl Connection {
     /// Opens the volume of a connection received in a take-over. Fails if this process's configuration no longer allows
     /// the client to use it.
     pub(super) fn open_adopted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let Some((state, volume)) = self.adopted.as_ref().zip(self.described.clone()) else {
+        let Some((state, volume)) = self.adopted.as_ref().zip(self.description.clone()) else {
             return Ok(());
         };
         let disk = &state.disk;
         let Some(place) = self
-            .place
-            .filter(|_| self.may_open(&volume) && self.member.enter(disk.clone()))
+            .slot
+            .filter(|_| self.may_open(&volume) && self.registration.register_disk(disk.clone()))
         else {
             self.leave_pending(cx);
             return Err(io::Error::other(format!(
                 "{} may not open `{}` any more",
-                self.who(),
+                self.describe_client(),
                 self.name
             )));
         };
-        let chosen = self.export.admission().places.choose(place, disk.id(), disk.read_only);
+        let chosen = self
+            .export
+            .admission()
+            .slots
+            .assign_disk(place, disk.id(), disk.read_only);
         chosen.map_err(io::Error::other)?;
         cx.open(volume);
         Ok(())
@@ -82,28 +86,28 @@ impl Connection {
 
     pub(super) fn resume_transmission(&mut self, cx: &mut Context<'_>, state: &takeover::Connection) {
         cx.begin_session(self.guest.clone(), claim_mode(&self.guest, self.is_remote()), None);
-        cx.carry_on(state.carried());
+        cx.resume_session(state.carried());
         // Claim the volume even for an idle guest. Otherwise its next request would depend on the metadata servers, and
         // its clean disconnect would not count (D2).
         self.is_claiming = state.has_disk && cx.is_open();
         if self.is_claiming {
             cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
         }
-        let negotiated = self.chosen.take().expect("it came with the connection");
+        let negotiated = self.negotiated.take().expect("it came with the connection");
         let mut transmission = Transmission::new(negotiated, &state.unread, TransmissionLimits::default());
-        transmission.set_paused(self.member.is_paused());
+        transmission.set_paused(self.registration.is_paused());
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
     /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
-    pub(super) fn come_to_rest(&mut self, cx: &Context<'_>) {
+    pub(super) fn notify_quiescent(&mut self, cx: &Context<'_>) {
         let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
         let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {
             return;
         };
         let Some(unread) = transmission.park() else { return };
         if self.channel.tls().is_some() {
-            return self.member.rest(cx);
+            return self.registration.report_quiescent(cx);
         }
         let cut = |context: &protocol::Context| match context {
             protocol::Context::Allocation => None,
@@ -119,8 +123,9 @@ impl Connection {
             probes: self.probes,
             guest: self.guest.name.0,
             process: self.guest.process,
-            description: self.guest.words.clone(),
+            description: self.guest.description.clone(),
         };
-        self.member.pack(cx, Client::Nbd(client), unread, &self.channel.stream);
+        self.registration
+            .transfer(cx, Client::Nbd(client), unread, &self.channel.stream);
     }
 }

@@ -67,26 +67,26 @@ impl ContextRequest {
 
     /// Returns whether the response depends on the export's snapshots and bookmarks.
     pub(super) fn needs_bitmaps(&self) -> bool {
-        self.means(DIRTY_BITMAP_PREFIX) || self.queries.iter().any(|query| query.starts_with(DIRTY_BITMAP_PREFIX))
+        self.matches(DIRTY_BITMAP_PREFIX) || self.queries.iter().any(|query| query.starts_with(DIRTY_BITMAP_PREFIX))
     }
 
     /// Returns whether the request's queries match the context `name`. Wildcards (no query at all, or a query that ends
     /// with a colon) apply only to list requests.
-    fn means(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         let is_wildcard = |query: &String| !self.selects && query.ends_with(':') && name.starts_with(query);
         (!self.selects && self.queries.is_empty())
             || self.queries.iter().any(|query| query == name || is_wildcard(query))
     }
 
     /// Returns the matching contexts, each with the payload of its `NBD_REP_META_CONTEXT` reply.
-    pub(super) fn answer(&self, bitmaps: &[Bitmap]) -> Vec<(Context, Vec<u8>)> {
+    pub(super) fn matching_contexts(&self, bitmaps: &[Bitmap]) -> Vec<(Context, Vec<u8>)> {
         let dirty = bitmaps
             .iter()
             .map(|it| (Context::Dirty(it.above), format!("{DIRTY_BITMAP_PREFIX}{}", it.name)));
         let all = std::iter::once((Context::Allocation, BASE_ALLOCATION.to_string())).chain(dirty);
-        let meant = all
-            .filter(|(_, name)| self.means(name))
-            .take(if self.selects { CONTEXTS_MAX } else { usize::MAX });
+        let meant =
+            all.filter(|(_, name)| self.matches(name))
+                .take(if self.selects { CONTEXTS_MAX } else { usize::MAX });
         let reply = |((context, name), id): ((Context, String), u32)| {
             let mut data = Vec::new();
             data.put_u32(if self.selects { id } else { 0 });
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards_list_bitmaps_and_only_whole_names_select_them() {
+    fn wildcards_list_bitmaps_and_only_full_names_select_them() {
         let bitmaps = ["a", "ab"].map(|name| Bitmap {
             name: name.to_string(),
             above: Version::ZERO,
@@ -119,13 +119,13 @@ mod tests {
                 vec![1, 2],
             ),
         ] {
-            let question = ContextRequest::new(selects, &MetaContextRequest { name: "v", queries });
-            let answered: Vec<u8> = question.answer(&bitmaps).iter().map(|(_, data)| data[3]).collect();
-            assert_eq!(
-                (question.needs_bitmaps(), answered),
-                (needs_bitmaps, ids),
-                "{question:?}"
-            );
+            let request = ContextRequest::new(selects, &MetaContextRequest { name: "v", queries });
+            let matched: Vec<u8> = request
+                .matching_contexts(&bitmaps)
+                .iter()
+                .map(|(_, data)| data[3])
+                .collect();
+            assert_eq!((request.needs_bitmaps(), matched), (needs_bitmaps, ids), "{request:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use super::limits::{
     BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, EXPORT_NAME_BYTES_MAX, LISTED_EXPORTS_MAX, OPTION_BYTES_MAX,
     OPTION_SKIP_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX,
 };
-use super::options::{InfoRequest, Malformed, MetaContextRequest, whole_string};
+use super::options::{InfoRequest, MetaContextRequest, ParseError, parse_entire_string};
 use super::wire::{
     EXPORT_NAME_ZEROES, IHAVEOPT, NBDMAGIC, OPTION_HEADER_BYTES, OPTION_REPLY_MAGIC, export_flag, handshake_flag, info,
     option, option_reply,
@@ -63,10 +63,10 @@ pub enum CloseReason {
     #[error("the client disconnected")]
     Finished,
     /// A message began with the wrong magic number, so the peer is not speaking NBD.
-    #[error("not the NBD protocol: the {place} starts with {found:#x}")]
+    #[error("not the NBD protocol: the {message_kind} starts with {found:#x}")]
     BadMagic {
         /// Kind of message that was expected: "option" or "request".
-        place: &'static str,
+        message_kind: &'static str,
         /// The value received instead of the magic number.
         found: u64,
     },
@@ -110,12 +110,12 @@ pub struct Negotiated {
 pub enum HandshakeAction {
     /// Write these bytes to the socket.
     Send(Vec<u8>),
-    /// Look up the names of all exports and pass them to [`Handshake::catalogue`].
+    /// Look up the names of all exports and pass them to [`Handshake::supply_exports`].
     ListExports,
-    /// Look up the named export and pass the result to [`Handshake::description`]. An empty name means the default
+    /// Look up the named export and pass the result to [`Handshake::supply_description`]. An empty name means the default
     /// export, if there is one.
     Describe(String),
-    /// Look up the dirty bitmaps of the named export and pass them to [`Handshake::bitmaps`].
+    /// Look up the dirty bitmaps of the named export and pass them to [`Handshake::supply_bitmaps`].
     ListBitmaps(String),
     /// Send the queued output unencrypted, then use TLS for all further bytes in both directions.
     StartTls,
@@ -130,15 +130,15 @@ enum State {
     ClientFlags,
     Option,
     Skip { option: u32, remaining: u32 },
-    AwaitCatalogue,
+    AwaitExports,
     AwaitBitmaps(ContextRequest),
-    AwaitDescription(Question),
-    Over,
+    AwaitDescription(PendingOption),
+    Ended,
 }
 
 /// A handshake option that is waiting for the lookup of an export.
 #[derive(Debug)]
-struct Question {
+struct PendingOption {
     option: u32,
     export: String,
     wants_name: bool,
@@ -147,12 +147,12 @@ struct Question {
 /// The server-side handshake state machine of one NBD connection. Performs no I/O.
 ///
 /// The owner passes received bytes to `receive` while `wants_input` is true, and then executes everything that
-/// `poll_action` returns. Actions that request a lookup suspend the handshake until the owner calls `catalogue`,
-/// `description` or `bitmaps`. The last action is `Close` or `Transmission`.
+/// `poll_action` returns. Actions that request a lookup suspend the handshake until the owner calls `supply_exports`,
+/// `supply_description` or `supply_bitmaps`. The last action is `Close` or `Transmission`.
 #[derive(Debug)]
 pub struct Handshake {
     /// Whether the client is limited to one connection, in which case `CAN_MULTI_CONN` is not advertised.
-    is_single: bool,
+    is_single_connection: bool,
     state: State,
     inbox: Vec<u8>,
     actions: VecDeque<HandshakeAction>,
@@ -160,7 +160,7 @@ pub struct Handshake {
     tls: TlsMode,
     tls_started: bool,
     /// If set, options are rejected with this error, because the client must start TLS first or was denied.
-    barred: Option<Refusal>,
+    denial: Option<Refusal>,
     no_zeroes: bool,
     structured: bool,
     /// The most recently selected metadata contexts, and the export name for which they were selected.
@@ -186,24 +186,24 @@ impl Handshake {
         greeting.put_u64(IHAVEOPT);
         greeting.put_u16(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
         Handshake {
-            is_single: false,
+            is_single_connection: false,
             state: State::ClientFlags,
             inbox: Vec::new(),
             actions: VecDeque::from([HandshakeAction::Send(greeting)]),
             options: 0,
             tls,
             tls_started: false,
-            barred: (tls == TlsMode::Required).then_some(Refusal::TlsRequired),
+            denial: (tls == TlsMode::Required).then_some(Refusal::TlsRequired),
             no_zeroes: false,
             structured: false,
             selected: None,
         }
     }
 
-    /// Rejects all further options with the error message `words`. QEMU prints that message, whereas for a closed
+    /// Rejects all further options with the error message `message`. QEMU prints that message, whereas for a closed
     /// socket it only says "Broken pipe".
-    pub fn deny(&mut self, words: String) {
-        self.barred = Some(Refusal::Denied(words));
+    pub fn deny(&mut self, message: String) {
+        self.denial = Some(Refusal::Denied(message));
     }
 
     /// Returns whether the socket should be read. False while a lookup is pending, and after the handshake has ended.
@@ -224,14 +224,14 @@ impl Handshake {
     }
 
     /// Supplies the export names requested by [`HandshakeAction::ListExports`].
-    pub fn catalogue(&mut self, answer: Result<Vec<String>, Refusal>) {
+    pub fn supply_exports(&mut self, result: Result<Vec<String>, Refusal>) {
         assert!(
-            matches!(self.state, State::AwaitCatalogue),
+            matches!(self.state, State::AwaitExports),
             "a catalogue was not asked for in {:?}",
             self.state
         );
         self.state = State::Option;
-        match answer {
+        match result {
             Ok(names) if names.len() <= LISTED_EXPORTS_MAX => {
                 let mut out = Vec::new();
                 for name in names {
@@ -244,8 +244,8 @@ impl Handshake {
                 self.send(out);
             }
             Ok(names) => {
-                let words = format!("there are {} volumes, too many to list here", names.len());
-                self.reply(option::LIST, option_reply::ERR_TOO_BIG, words.as_bytes());
+                let message = format!("there are {} volumes, too many to list here", names.len());
+                self.reply(option::LIST, option_reply::ERR_TOO_BIG, message.as_bytes());
             }
             Err(refusal) => self.refuse(option::LIST, &refusal),
         }
@@ -253,14 +253,14 @@ impl Handshake {
     }
 
     /// Supplies the result of the export lookup requested by [`HandshakeAction::Describe`].
-    pub fn description(&mut self, answer: Result<ExportInfo, Refusal>) {
+    pub fn supply_description(&mut self, result: Result<ExportInfo, Refusal>) {
         let state = std::mem::replace(&mut self.state, State::Option);
-        let State::AwaitDescription(question) = state else {
+        let State::AwaitDescription(pending) = state else {
             panic!("a description was not asked for in {state:?}");
         };
-        match (question.option, answer) {
+        match (pending.option, result) {
             (option::EXPORT_NAME, Err(refusal)) => {
-                self.close(CloseReason::Refused(format!("`{}`: {refusal}", question.export)))
+                self.close(CloseReason::Refused(format!("`{}`: {refusal}", pending.export)))
             }
             (option::EXPORT_NAME, Ok(info)) => {
                 let mut out = Vec::new();
@@ -270,13 +270,13 @@ impl Handshake {
                     out.put_bytes(0, EXPORT_NAME_ZEROES);
                 }
                 self.send(out);
-                self.finish(question.export, info);
+                self.finish(pending.export, info);
             }
             (option, Err(refusal)) => self.refuse(option, &refusal),
             (option, Ok(info)) => {
-                self.send_info(&question, info);
+                self.send_info(&pending, info);
                 if option == option::GO {
-                    self.finish(question.export, info);
+                    self.finish(pending.export, info);
                 }
             }
         }
@@ -286,16 +286,16 @@ impl Handshake {
     /// Returns whether the pending [`HandshakeAction::ListBitmaps`] is for selecting metadata contexts, as opposed to
     /// listing them.
     pub fn is_selecting(&self) -> bool {
-        matches!(&self.state, State::AwaitBitmaps(question) if question.selects)
+        matches!(&self.state, State::AwaitBitmaps(pending) if pending.selects)
     }
 
     /// Supplies the dirty bitmaps requested by [`HandshakeAction::ListBitmaps`].
-    pub fn bitmaps(&mut self, bitmaps: &[Bitmap]) {
+    pub fn supply_bitmaps(&mut self, bitmaps: &[Bitmap]) {
         let state = std::mem::replace(&mut self.state, State::Option);
-        let State::AwaitBitmaps(question) = state else {
+        let State::AwaitBitmaps(pending) = state else {
             panic!("bitmaps were not asked for in {state:?}");
         };
-        self.send_contexts(question, bitmaps);
+        self.send_contexts(pending, bitmaps);
         self.advance();
     }
 
@@ -310,7 +310,7 @@ impl Handshake {
                 State::ClientFlags => self.take_client_flags(),
                 State::Option => self.take_option(),
                 State::Skip { option, remaining } => self.skip(option, remaining),
-                State::AwaitCatalogue | State::AwaitBitmaps(_) | State::AwaitDescription(_) | State::Over => false,
+                State::AwaitExports | State::AwaitBitmaps(_) | State::AwaitDescription(_) | State::Ended => false,
             };
             if !progress {
                 return;
@@ -338,7 +338,7 @@ impl Handshake {
         let Ok(magic) = header.try_get_u64() else { return false };
         if magic != IHAVEOPT {
             self.close(CloseReason::BadMagic {
-                place: "option",
+                message_kind: "option",
                 found: magic,
             });
             return false;
@@ -395,16 +395,16 @@ impl Handshake {
     }
 
     fn handle(&mut self, option: u32, data: &[u8]) {
-        match (self.barred.clone(), option) {
+        match (self.denial.clone(), option) {
             (None, _) | (_, option::ABORT) | (Some(Refusal::TlsRequired), option::STARTTLS) => {}
             (Some(refusal), option::EXPORT_NAME) => return self.close(CloseReason::Refused(refusal.to_string())),
             (Some(refusal), _) => return self.refuse(option, &refusal),
         }
         match option {
-            option::EXPORT_NAME => match whole_string(data) {
+            option::EXPORT_NAME => match parse_entire_string(data) {
                 Ok(name) if name.len() <= EXPORT_NAME_BYTES_MAX => self.describe(option, name, false),
                 Ok(_) => self.close(CloseReason::Refused(Refusal::Unknown.to_string())),
-                Err(Malformed(words)) => self.close(CloseReason::Refused(words.to_string())),
+                Err(ParseError(message)) => self.close(CloseReason::Refused(message.to_string())),
             },
             option::ABORT => {
                 self.reply(option, option_reply::ACK, &[]);
@@ -412,16 +412,16 @@ impl Handshake {
             }
             option::INFO | option::GO => match InfoRequest::parse(data) {
                 Ok(request) if request.name.len() <= EXPORT_NAME_BYTES_MAX => {
-                    self.describe(option, request.name, request.asks_for(info::NAME));
+                    self.describe(option, request.name, request.requests_info(info::NAME));
                 }
                 Ok(_) => self.refuse(option, &Refusal::Unknown),
-                Err(Malformed(words)) => self.reply(option, option_reply::ERR_INVALID, words.as_bytes()),
+                Err(ParseError(message)) => self.reply(option, option_reply::ERR_INVALID, message.as_bytes()),
             },
             option::LIST | option::STRUCTURED_REPLY | option::STARTTLS if !data.is_empty() => {
                 self.reply(option, option_reply::ERR_INVALID, b"the option takes no data");
             }
             option::LIST => {
-                self.state = State::AwaitCatalogue;
+                self.state = State::AwaitExports;
                 self.actions.push_back(HandshakeAction::ListExports);
             }
             option::STRUCTURED_REPLY => {
@@ -457,7 +457,7 @@ impl Handshake {
         self.structured = false;
         self.selected = None;
         self.tls_started = true;
-        self.barred = None;
+        self.denial = None;
         self.reply(option, option_reply::ACK, &[]);
         self.actions.push_back(HandshakeAction::StartTls);
     }
@@ -476,38 +476,38 @@ impl Handshake {
         }
         let request = match MetaContextRequest::parse(data) {
             Ok(request) => request,
-            Err(Malformed(words)) => return self.reply(option, option_reply::ERR_INVALID, words.as_bytes()),
+            Err(ParseError(message)) => return self.reply(option, option_reply::ERR_INVALID, message.as_bytes()),
         };
-        let question = ContextRequest::new(set, &request);
-        if !question.needs_bitmaps() || request.name.len() > EXPORT_NAME_BYTES_MAX {
-            return self.send_contexts(question, &[]);
+        let pending = ContextRequest::new(set, &request);
+        if !pending.needs_bitmaps() || request.name.len() > EXPORT_NAME_BYTES_MAX {
+            return self.send_contexts(pending, &[]);
         }
         self.actions
-            .push_back(HandshakeAction::ListBitmaps(question.export.clone()));
-        self.state = State::AwaitBitmaps(question);
+            .push_back(HandshakeAction::ListBitmaps(pending.export.clone()));
+        self.state = State::AwaitBitmaps(pending);
     }
 
-    fn send_contexts(&mut self, question: ContextRequest, bitmaps: &[Bitmap]) {
-        let option = if question.selects {
+    fn send_contexts(&mut self, pending: ContextRequest, bitmaps: &[Bitmap]) {
+        let option = if pending.selects {
             option::SET_META_CONTEXT
         } else {
             option::LIST_META_CONTEXT
         };
         let mut out = Vec::new();
         let mut contexts = Vec::new();
-        for (context, data) in question.answer(bitmaps) {
+        for (context, data) in pending.matching_contexts(bitmaps) {
             put_reply(&mut out, option, option_reply::META_CONTEXT, &data);
             contexts.push(context);
         }
         put_reply(&mut out, option, option_reply::ACK, &[]);
         self.send(out);
-        if question.selects {
-            self.selected = Some((question.export, contexts));
+        if pending.selects {
+            self.selected = Some((pending.export, contexts));
         }
     }
 
     fn describe(&mut self, option: u32, export: &str, wants_name: bool) {
-        self.state = State::AwaitDescription(Question {
+        self.state = State::AwaitDescription(PendingOption {
             option,
             export: export.to_string(),
             wants_name,
@@ -515,39 +515,39 @@ impl Handshake {
         self.actions.push_back(HandshakeAction::Describe(export.to_string()));
     }
 
-    fn send_info(&mut self, question: &Question, export: ExportInfo) {
+    fn send_info(&mut self, pending: &PendingOption, export: ExportInfo) {
         let mut out = Vec::new();
         let mut data = Vec::with_capacity(14);
         data.put_u16(info::EXPORT);
         data.put_u64(export.size);
         data.put_u16(self.transmission_flags(export));
-        put_reply(&mut out, question.option, option_reply::INFO, &data);
+        put_reply(&mut out, pending.option, option_reply::INFO, &data);
         data.clear();
         data.put_u16(info::BLOCK_SIZE);
         data.put_u32(BLOCK_BYTES_MIN);
         data.put_u32(BLOCK_BYTES_PREFERRED);
         data.put_u32(PAYLOAD_BYTES_MAX);
-        put_reply(&mut out, question.option, option_reply::INFO, &data);
-        if question.wants_name {
+        put_reply(&mut out, pending.option, option_reply::INFO, &data);
+        if pending.wants_name {
             data.clear();
             data.put_u16(info::NAME);
-            data.put_slice(question.export.as_bytes());
-            put_reply(&mut out, question.option, option_reply::INFO, &data);
+            data.put_slice(pending.export.as_bytes());
+            put_reply(&mut out, pending.option, option_reply::INFO, &data);
         }
-        put_reply(&mut out, question.option, option_reply::ACK, &[]);
+        put_reply(&mut out, pending.option, option_reply::ACK, &[]);
         self.send(out);
     }
 
     /// Sets whether the export described next allows only one connection per client.
-    pub fn set_single(&mut self, is_single: bool) {
-        self.is_single = is_single;
+    pub fn set_single_connection(&mut self, is_single: bool) {
+        self.is_single_connection = is_single;
     }
 
     fn transmission_flags(&self, export: ExportInfo) -> u16 {
         use export_flag::*;
         // An acknowledged write is durable and visible on every connection, as CAN_MULTI_CONN requires.
         let mut flags = HAS_FLAGS | SEND_FLUSH | SEND_FUA;
-        flags |= if self.is_single { 0 } else { CAN_MULTI_CONN };
+        flags |= if self.is_single_connection { 0 } else { CAN_MULTI_CONN };
         flags |= if export.read_only {
             READ_ONLY
         } else {
@@ -557,7 +557,7 @@ impl Handshake {
     }
 
     fn finish(&mut self, export: String, info: ExportInfo) {
-        self.state = State::Over;
+        self.state = State::Ended;
         let selected = self.selected.take().filter(|(name, _)| *name == export);
         let structured = self.structured;
         self.actions.push_back(HandshakeAction::Transmission(Negotiated {
@@ -590,7 +590,7 @@ impl Handshake {
     }
 
     fn close(&mut self, reason: CloseReason) {
-        self.state = State::Over;
+        self.state = State::Ended;
         self.actions.push_back(HandshakeAction::Close(reason));
     }
 }

@@ -20,10 +20,12 @@ fn run_on(handshake: &mut Handshake, input: &[u8], step: usize) -> (Vec<u8>, Opt
         while let Some(action) = handshake.poll_action() {
             match action {
                 HandshakeAction::Send(bytes) => sent.extend(bytes),
-                HandshakeAction::ListExports => handshake.catalogue(Ok(vec!["disk".to_string(), "other".to_string()])),
-                HandshakeAction::Describe(name) if name == "disk" => handshake.description(Ok(INFO)),
-                HandshakeAction::Describe(_) => handshake.description(Err(Refusal::Unknown)),
-                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[]),
+                HandshakeAction::ListExports => {
+                    handshake.supply_exports(Ok(vec!["disk".to_string(), "other".to_string()]))
+                }
+                HandshakeAction::Describe(name) if name == "disk" => handshake.supply_description(Ok(INFO)),
+                HandshakeAction::Describe(_) => handshake.supply_description(Err(Refusal::Unknown)),
+                HandshakeAction::ListBitmaps(_) => handshake.supply_bitmaps(&[]),
                 end => return (sent, Some(end)),
             }
         }
@@ -149,7 +151,7 @@ fn bytes_behind_the_handshake_are_kept_for_the_transmission() {
     assert!(!handshake.wants_input(), "it waits for the description");
     while let Some(action) = handshake.poll_action() {
         if action == HandshakeAction::Describe("disk".to_string()) {
-            handshake.description(Ok(INFO));
+            handshake.supply_description(Ok(INFO));
         }
     }
     assert_eq!(handshake.into_rest(), b"rest");
@@ -174,7 +176,7 @@ fn an_old_client_gets_size_flags_and_its_zeroes() {
 fn a_read_only_export_offers_no_writes() {
     let mut handshake = Handshake::new();
     handshake.receive(&[FLAGS, &option(option::EXPORT_NAME, b"disk")].concat());
-    handshake.description(Ok(ExportInfo {
+    handshake.supply_description(Ok(ExportInfo {
         size: 512,
         read_only: true,
     }));
@@ -267,7 +269,10 @@ fn other_protocols_are_disconnected_with_a_reason() {
         Some(HandshakeAction::Close(CloseReason::BadClientFlags(0x4745_5420)))
     );
     let (_, end) = run(&[FLAGS, b"GET / HTTP/1.1\r\n\r\n"].concat(), 64);
-    let Some(HandshakeAction::Close(CloseReason::BadMagic { place: "option", .. })) = end else {
+    let Some(HandshakeAction::Close(CloseReason::BadMagic {
+        message_kind: "option", ..
+    })) = end
+    else {
         panic!("{end:?}")
     };
     let (_, end) = run(&[FLAGS, b"IHAVEOPT\0\0\0\x07\xff\xff\xff\xff"].concat(), 64);

@@ -6,9 +6,9 @@ use super::limits::STRING_BYTES_MAX;
 
 /// A parse error in an option's data. Contains the message for `NBD_REP_ERR_INVALID`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Malformed(pub(super) &'static str);
+pub(super) struct ParseError(pub(super) &'static str);
 
-const TRUNCATED: Malformed = Malformed("the option's data ends too early");
+const TRUNCATED: ParseError = ParseError("the option's data ends too early");
 
 /// Parsed data of `NBD_OPT_INFO` or `NBD_OPT_GO`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,18 +18,18 @@ pub(super) struct InfoRequest<'a> {
 }
 
 impl<'a> InfoRequest<'a> {
-    pub(super) fn parse(mut data: &'a [u8]) -> Result<InfoRequest<'a>, Malformed> {
+    pub(super) fn parse(mut data: &'a [u8]) -> Result<InfoRequest<'a>, ParseError> {
         let name = string(&mut data)?;
         let count = data.try_get_u16().map_err(|_| TRUNCATED)?;
         if data.len() != usize::from(count) * 2 {
-            return Err(Malformed(
+            return Err(ParseError(
                 "the number of information requests does not fit the option's length",
             ));
         }
         Ok(InfoRequest { name, requests: data })
     }
 
-    pub(super) fn asks_for(&self, info: u16) -> bool {
+    pub(super) fn requests_info(&self, info: u16) -> bool {
         self.requests
             .chunks_exact(2)
             .any(|request| request == info.to_be_bytes())
@@ -44,7 +44,7 @@ pub(super) struct MetaContextRequest<'a> {
 }
 
 impl<'a> MetaContextRequest<'a> {
-    pub(super) fn parse(mut data: &'a [u8]) -> Result<MetaContextRequest<'a>, Malformed> {
+    pub(super) fn parse(mut data: &'a [u8]) -> Result<MetaContextRequest<'a>, ParseError> {
         let name = string(&mut data)?;
         let count = data.try_get_u32().map_err(|_| TRUNCATED)?;
         let mut queries = Vec::new();
@@ -53,28 +53,28 @@ impl<'a> MetaContextRequest<'a> {
             queries.push(string(&mut data)?);
         }
         if !data.is_empty() {
-            return Err(Malformed("bytes stand after the last query"));
+            return Err(ParseError("bytes stand after the last query"));
         }
         Ok(MetaContextRequest { name, queries })
     }
 }
 
 /// Parses all of `data` as one protocol string: UTF-8 without zero bytes.
-pub(super) fn whole_string(data: &[u8]) -> Result<&str, Malformed> {
+pub(super) fn parse_entire_string(data: &[u8]) -> Result<&str, ParseError> {
     if data.len() > STRING_BYTES_MAX {
-        return Err(Malformed("a string is longer than 4096 bytes"));
+        return Err(ParseError("a string is longer than 4096 bytes"));
     }
     match std::str::from_utf8(data) {
         Ok(text) if !text.contains('\0') => Ok(text),
-        _ => Err(Malformed("a string is not UTF-8 without zero bytes")),
+        _ => Err(ParseError("a string is not UTF-8 without zero bytes")),
     }
 }
 
-fn string<'a>(data: &mut &'a [u8]) -> Result<&'a str, Malformed> {
+fn string<'a>(data: &mut &'a [u8]) -> Result<&'a str, ParseError> {
     let length = data.try_get_u32().map_err(|_| TRUNCATED)?;
     let (text, rest) = data.split_at_checked(length as usize).ok_or(TRUNCATED)?;
     *data = rest;
-    whole_string(text)
+    parse_entire_string(text)
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
         let data = b"\0\0\0\x03abc\0\x02\0\x01\0\x03";
         let request = InfoRequest::parse(data).unwrap();
         assert_eq!(request.name, "abc");
-        assert!(request.asks_for(1) && request.asks_for(3) && !request.asks_for(0));
+        assert!(request.requests_info(1) && request.requests_info(3) && !request.requests_info(0));
         assert!(InfoRequest::parse(&data[..data.len() - 1]).is_err());
         assert!(InfoRequest::parse(b"\xff\xff\xff\xffabc").is_err());
         assert!(InfoRequest::parse(b"\0\0\0\x01\xff\0\0").is_err());

@@ -15,7 +15,7 @@ pub(super) enum ReplyShape {
         cookie: u64,
         offset: u64,
         length: u32,
-        whole: bool,
+        unfragmented: bool,
     },
     BlockStatus(StatusShape),
     Done {
@@ -29,7 +29,7 @@ pub(super) struct StatusShape {
     pub(super) cookie: u64,
     pub(super) offset: u64,
     pub(super) length: u32,
-    pub(super) one: bool,
+    pub(super) single_extent: bool,
     /// Index of the metadata context whose reply chunk is sent next.
     pub(super) context: usize,
 }
@@ -46,11 +46,11 @@ impl ReplyShape {
 
 /// Encodes replies in the negotiated format, simple or structured.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Replier {
+pub(super) struct ReplyEncoder {
     pub(super) structured: bool,
 }
 
-impl Replier {
+impl ReplyEncoder {
     /// Queues the reply to a request. Panics if `result` does not match the request, which would be a bug in the volume
     /// layer.
     pub(super) fn reply(self, out: &mut Outbox, shape: ReplyShape, result: Result<VolumeReply, VolumeError>) {
@@ -62,14 +62,14 @@ impl Replier {
                     cookie,
                     offset,
                     length,
-                    whole,
+                    unfragmented,
                 },
                 Ok(VolumeReply::Read(pieces)),
             ) => {
                 let got: usize = pieces.iter().map(Bytes::len).sum();
                 assert_eq!(got, length as usize, "a read of {length} bytes at {offset} gave {got}");
                 if self.structured {
-                    read_chunks(out, cookie, offset, pieces, whole);
+                    read_chunks(out, cookie, offset, pieces, unfragmented);
                 } else {
                     put_simple(out, 0, cookie);
                     pieces.into_iter().for_each(|piece| out.push(piece));
@@ -88,16 +88,16 @@ impl Replier {
         }
     }
 
-    pub(super) fn error(self, out: &mut Outbox, cookie: u64, errno: Errno, words: &str) {
+    pub(super) fn error(self, out: &mut Outbox, cookie: u64, errno: Errno, message: &str) {
         if !self.structured {
             return put_simple(out, errno as u32, cookie);
         }
-        let words = words.as_bytes();
-        let words = &words[..words.len().min(super::limits::STRING_BYTES_MAX)];
-        let mut head = Vec::with_capacity(6 + words.len());
+        let message = message.as_bytes();
+        let message = &message[..message.len().min(super::limits::STRING_BYTES_MAX)];
+        let mut head = Vec::with_capacity(6 + message.len());
         head.put_u32(errno as u32);
-        head.put_u16(words.len() as u16);
-        head.put_slice(words);
+        head.put_u16(message.len() as u16);
+        head.put_slice(message);
         put_chunk(out, chunk::FLAG_DONE, chunk::ERROR, cookie, head.len(), &head);
     }
 }
@@ -133,12 +133,12 @@ fn put_chunk(out: &mut Outbox, flags: u16, kind: u16, cookie: u64, length: usize
     out.push_small(head);
 }
 
-/// Queues a structured read reply. All-zero buffers are sent as holes, unless `whole` requires a single chunk. The zero
+/// Queues a structured read reply. All-zero buffers are sent as holes, unless `unfragmented` requires a single chunk. The zero
 /// check is cheap compared with sending, because it stops at the first non-zero block of each buffer.
-fn read_chunks(out: &mut Outbox, cookie: u64, mut offset: u64, pieces: Vec<Bytes>, whole: bool) {
+fn read_chunks(out: &mut Outbox, cookie: u64, mut offset: u64, pieces: Vec<Bytes>, unfragmented: bool) {
     let mut runs: Vec<(bool, usize, Vec<Bytes>)> = Vec::with_capacity(1);
     for piece in pieces.into_iter().filter(|piece| !piece.is_empty()) {
-        let hole = !whole && piece.len() >= BLOCK_BYTES && is_zero(&piece);
+        let hole = !unfragmented && piece.len() >= BLOCK_BYTES && is_zero(&piece);
         match runs.last_mut() {
             Some((last, length, run)) if *last == hole => {
                 *length += piece.len();
@@ -181,7 +181,7 @@ pub(super) fn block_status(out: &mut Outbox, shape: StatusShape, contexts: &[Con
     let StatusShape {
         cookie,
         length,
-        one,
+        single_extent: one,
         context,
         ..
     } = shape;

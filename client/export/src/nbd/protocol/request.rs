@@ -56,7 +56,7 @@ impl RequestHeader {
 
     /// Validates the request and returns its volume operation, `None` if there is nothing to do, or the error to reply
     /// with. A write is returned without its data, which has not been received yet.
-    pub(super) fn plan(&self, negotiated: &Negotiated) -> Result<Option<VolumeOp>, Refused> {
+    pub(super) fn plan(&self, negotiated: &Negotiated) -> Result<Option<VolumeOp>, RequestError> {
         self.check_flags(negotiated)?;
         let export = negotiated.info;
         if self.command == command::FLUSH {
@@ -77,7 +77,7 @@ impl RequestHeader {
         if writes && export.read_only {
             return Err(refused(Errno::Perm, "the export is read-only"));
         }
-        self.check_place(export)?;
+        self.check_range(export)?;
         let offset = self.offset;
         let length = u64::from(self.length);
         Ok(Some(match self.command {
@@ -102,7 +102,7 @@ impl RequestHeader {
             },
             command::TRIM => VolumeOp::Discard { offset, length },
             command::WRITE_ZEROES => {
-                if self.has(command_flag::FAST_ZERO) && !whole_blocks(offset, length, export.size) {
+                if self.has(command_flag::FAST_ZERO) && !is_block_aligned(offset, length, export.size) {
                     // Zeroing whole blocks is one run-length record, but partial blocks need a read-modify-write.
                     return Err(refused(
                         Errno::NotSupported,
@@ -120,7 +120,7 @@ impl RequestHeader {
     }
 
     /// Rejects unknown commands, and flags that are not valid for the command.
-    fn check_flags(&self, negotiated: &Negotiated) -> Result<(), Refused> {
+    fn check_flags(&self, negotiated: &Negotiated) -> Result<(), RequestError> {
         let allowed = match self.command {
             command::READ if negotiated.structured => command_flag::DF,
             command::READ | command::WRITE | command::FLUSH | command::TRIM => 0,
@@ -138,7 +138,7 @@ impl RequestHeader {
         }
     }
 
-    fn check_place(&self, export: ExportInfo) -> Result<(), Refused> {
+    fn check_range(&self, export: ExportInfo) -> Result<(), RequestError> {
         if self
             .offset
             .checked_add(self.length.into())
@@ -156,16 +156,16 @@ impl RequestHeader {
 
 /// An error found by validating a request, before it reaches the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Refused {
+pub(super) struct RequestError {
     pub(super) errno: Errno,
-    pub(super) words: &'static str,
+    pub(super) message: &'static str,
 }
 
-fn refused(errno: Errno, words: &'static str) -> Refused {
-    Refused { errno, words }
+fn refused(errno: Errno, message: &'static str) -> RequestError {
+    RequestError { errno, message }
 }
 
-fn whole_blocks(offset: u64, length: u64, size: u64) -> bool {
+fn is_block_aligned(offset: u64, length: u64, size: u64) -> bool {
     let block = u64::from(BLOCK_BYTES_PREFERRED);
     let end = offset + length;
     offset.is_multiple_of(block) && (end.is_multiple_of(block) || end == size)

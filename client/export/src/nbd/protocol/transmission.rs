@@ -12,8 +12,8 @@ use super::limits::{
     BYTES_IN_FLIGHT_MAX, PAYLOAD_BYTES_MAX, QUEUED_PIECES_MAX, READ_AHEAD_BYTES, REQUESTS_IN_FLIGHT_MAX,
     STATUS_WINDOW_BYTES_MAX, STATUS_WINDOW_BYTES_MIN,
 };
-use super::reply::{Replier, ReplyShape, StatusShape, block_status};
-use super::request::{Refused, RequestHeader};
+use super::reply::{ReplyEncoder, ReplyShape, StatusShape, block_status};
+use super::request::{RequestError, RequestHeader};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 
 /// Token that matches a result to its request. Unique among one connection's in-flight requests, even if the client
@@ -70,14 +70,14 @@ enum State {
     Drain {
         remaining: usize,
         cookie: u64,
-        refused: Refused,
+        refused: RequestError,
     },
     /// Reading is suspended because the socket may be passed to another process.
     Parked,
     Ended,
 }
 
-struct Pending {
+struct PendingRequest {
     shape: ReplyShape,
     /// Bytes that this request contributes to `bytes_in_flight`.
     cost: u64,
@@ -94,9 +94,9 @@ pub struct Transmission {
     state: State,
     is_paused: bool,
     ahead: ReadAhead,
-    pending: Slab<Pending>,
+    pending: Slab<PendingRequest>,
     bytes_in_flight: u64,
-    replier: Replier,
+    replier: ReplyEncoder,
     outbox: Outbox,
     /// Range in bytes that is currently examined for a single-extent (`REQ_ONE`) block status request.
     status_window: u32,
@@ -107,7 +107,7 @@ pub struct Transmission {
 impl Transmission {
     /// Starts the transmission phase. `rest` holds any bytes received after the handshake.
     pub fn new(negotiated: Negotiated, rest: &[u8], limits: TransmissionLimits) -> Transmission {
-        let replier = Replier {
+        let replier = ReplyEncoder {
             structured: negotiated.structured,
         };
         Transmission {
@@ -210,8 +210,8 @@ impl Transmission {
                         .follow_ups
                         .push((token, next.op(shape.offset, shape.length.into())));
                 }
-                if shape.one {
-                    self.learn_window(&extents);
+                if shape.single_extent {
+                    self.adapt_status_window(&extents);
                 }
             }
             (shape, result) => self.replier.reply(&mut self.outbox, *shape, result),
@@ -294,7 +294,7 @@ impl Transmission {
     fn start(&mut self, header: RequestHeader) -> Option<Input> {
         if header.magic != REQUEST_MAGIC {
             return Some(self.end(CloseReason::BadMagic {
-                place: "request",
+                message_kind: "request",
                 found: header.magic.into(),
             }));
         }
@@ -322,7 +322,7 @@ impl Transmission {
                 None
             }
             Ok(Some(VolumeOp::Write { .. })) => {
-                let data = BlockBuf::to_be_filled((payload as usize).div_ceil(BLOCK_BYTES));
+                let data = BlockBuf::for_overwrite((payload as usize).div_ceil(BLOCK_BYTES));
                 self.state = State::Payload {
                     header,
                     data,
@@ -350,7 +350,7 @@ impl Transmission {
         *remaining -= count;
         if *remaining == 0 {
             self.replier
-                .error(&mut self.outbox, *cookie, refused.errno, refused.words);
+                .error(&mut self.outbox, *cookie, refused.errno, refused.message);
             self.state = State::Header;
         }
     }
@@ -362,14 +362,14 @@ impl Transmission {
             op = self.negotiated.contexts[0].op(shape.offset, shape.length.into());
         }
         self.bytes_in_flight += cost;
-        let token = RequestToken(self.pending.insert(Pending { shape, cost }));
+        let token = RequestToken(self.pending.insert(PendingRequest { shape, cost }));
         Input::Request { token, op }
     }
 
     /// Adapts the range examined for single-extent block status requests to the extent lengths just found. Clients such
     /// as QEMU ask for one extent at a time but always up to the end of their copy range; examining all of it each time
     /// would be quadratic in the number of extents.
-    fn learn_window(&mut self, extents: &[StatusExtent]) {
+    fn adapt_status_window(&mut self, extents: &[StatusExtent]) {
         let first = extents.first().map(|extent| extent.data);
         let run = extents.iter().take_while(|extent| Some(extent.data) == first);
         let found: u64 = run.map(|extent| extent.length).sum();
@@ -385,12 +385,12 @@ impl Transmission {
         } = *header;
         match header.command {
             command::READ => {
-                let whole = header.has(command_flag::DF);
+                let unfragmented = header.has(command_flag::DF);
                 ReplyShape::Read {
                     cookie,
                     offset,
                     length,
-                    whole,
+                    unfragmented,
                 }
             }
             command::BLOCK_STATUS => {
@@ -400,7 +400,7 @@ impl Transmission {
                     cookie,
                     offset,
                     length,
-                    one,
+                    single_extent: one,
                     context: 0,
                 })
             }

@@ -7,7 +7,7 @@ use cairn_client::volume::api::VolumeOp;
 use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 use cairn_proto::time::Time;
 
-use super::{CLAIM, Connection, Over};
+use super::{CLAIM, Connection, EndReason};
 use crate::access::volume_of;
 use crate::limits::{DESCRIBE_PAUSE, HANDOVER_DEADLINE};
 use crate::shared::claim_mode;
@@ -15,7 +15,7 @@ use crate::vhost::protocol;
 
 /// State of a vhost-user connection's volume.
 #[derive(Clone, Copy)]
-pub(super) enum Disk {
+pub(super) enum DiskState {
     /// The volume is not open because nothing needs it yet.
     Closed,
     /// The volume is being looked up. Holds the time of the next retry if the last lookup failed.
@@ -31,7 +31,7 @@ pub(super) enum Disk {
 pub(super) enum Session {
     None,
     /// The session starts as soon as the volume is open. Holds the position at which the virtqueues started.
-    Wanted(Option<RingPosition>),
+    Requested(Option<RingPosition>),
     /// The export's own one-byte read, which claims the volume, is in flight.
     Claiming,
     Serving,
@@ -48,15 +48,15 @@ impl Connection {
     pub(super) fn open_disk(&mut self, cx: &mut Context<'_>) {
         let id = self.device.volume().filter(|_| !self.is_snapshot());
         cx.describe(&self.disk_name, id.map_or(Lookup::Name, Lookup::Id));
-        self.disk = Disk::Opening(None);
+        self.disk = DiskState::Opening(None);
     }
 
     /// Handles the result of looking up and opening the volume.
-    pub(super) fn take_disk(
+    pub(super) fn handle_disk_opened(
         &mut self,
         cx: &mut Context<'_>,
         opened: Result<Box<VolumeDescription>, OpenError>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), EndReason> {
         // A hypervisor that is still waiting for the disk size has not started its guest, so rejecting it is better
         // than keeping it waiting.
         let is_running = self.session != Session::None;
@@ -66,12 +66,12 @@ impl Connection {
                     volume: volume.id,
                     bytes: volume.size.0,
                 });
-                self.export.roster.note_guest(volume.id, &self.guest);
-                (self.opened, self.disk) = (Some(disk_id(&volume)), Disk::Open(volume.id));
+                self.export.roster.record_guest(volume.id, &self.guest);
+                (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open(volume.id));
             }
             Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
                 tracing::warn!(socket = self.name, "the guest gets I/O errors: {error}");
-                (self.disk, self.plug) = (Disk::Gone, None);
+                (self.disk, self.plug) = (DiskState::Gone, None);
             }
             Err(error)
                 if matches!(error, OpenError::Unreachable(_) | OpenError::Withheld)
@@ -80,11 +80,11 @@ impl Connection {
                 if cx.may_log() {
                     tracing::warn!(socket = self.name, "the guest waits: {error}");
                 }
-                self.disk = Disk::Opening(Some(cx.now() + DESCRIBE_PAUSE));
+                self.disk = DiskState::Opening(Some(cx.now() + DESCRIBE_PAUSE));
             }
-            Err(error) => return Err(Over::Refused(error.to_string())),
+            Err(error) => return Err(EndReason::Refused(error.to_string())),
         }
-        if let Session::Wanted(rings) = self.session {
+        if let Session::Requested(rings) = self.session {
             self.begin_session(cx, rings);
         }
         Ok(())
@@ -95,16 +95,16 @@ impl Connection {
     pub(super) fn begin_session(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
         match (self.session, self.disk) {
             (Session::Claiming, _) => {}
-            (Session::Serving, _) | (_, Disk::Gone) => self.device.serve(),
-            (_, Disk::Open(_)) if cx.is_open() => {
+            (Session::Serving, _) | (_, DiskState::Gone) => self.device.serve(),
+            (_, DiskState::Open(_)) if cx.is_open() => {
                 // For an unnamed guest, the metadata servers cannot distinguish the migration source from the target.
                 let rings = rings.filter(|_| self.guest.name != GuestName::NONE);
                 cx.begin_session(self.guest.clone(), claim_mode(&self.guest, false), rings);
                 self.claim_disk(cx);
             }
             (_, disk) => {
-                self.session = Session::Wanted(rings);
-                if matches!(disk, Disk::Closed) {
+                self.session = Session::Requested(rings);
+                if matches!(disk, DiskState::Closed) {
                     self.open_disk(cx);
                 }
             }
@@ -136,7 +136,7 @@ impl Connection {
         let is_handover = true;
         cx.end_session(Departure::Stopped { rings, is_handover });
         cx.leave();
-        (self.disk, self.session) = (Disk::Closed, Session::HandingOver(cx.now() + HANDOVER_DEADLINE));
+        (self.disk, self.session) = (DiskState::Closed, Session::HandingOver(cx.now() + HANDOVER_DEADLINE));
     }
 
     /// Stops waiting for the metadata servers to record the migration handover, and lets the hypervisor continue.
@@ -151,33 +151,33 @@ impl Connection {
     /// A migration handover is recorded if the hypervisor disconnects with running but idle virtqueues. One is also
     /// recorded for a paused VM when the export shuts down, because a paused VM may be migrated and the next export
     /// would never see its virtqueues stop.
-    pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &Over) {
+    pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         let is_named = self.guest.name != GuestName::NONE;
-        let (rings, is_stopped) = self.device.at_rest().unzip();
-        let is_goodbye = matches!((over, is_stopped), (Over::Closed, Some(true)));
+        let (rings, is_stopped) = self.device.idle_position().unzip();
+        let is_clean_disconnect = matches!((over, is_stopped), (EndReason::Closed, Some(true)));
         let is_handover = is_named
             && matches!(
                 (over, is_stopped),
-                (Over::Closed, Some(false)) | (Over::Shutdown, Some(true))
+                (EndReason::Closed, Some(false)) | (EndReason::Shutdown, Some(true))
             );
         let mut absent = self.opened.map(|(volume, _)| (volume, self.guest.name));
         if matches!(self.session, Session::Claiming | Session::Serving) && !self.is_snapshot() {
             cx.end_session(match rings {
-                Some(rings) if is_goodbye || is_handover => Departure::Stopped { rings, is_handover },
+                Some(rings) if is_clean_disconnect || is_handover => Departure::Stopped { rings, is_handover },
                 _ => Departure::Lost,
             });
-            absent.take_if(|_| is_goodbye);
+            absent.take_if(|_| is_clean_disconnect);
         }
         // A guest without an ID is identified by its process, whose exit is detected anyway. That process may also be
         // using the volume over another socket.
         let absent = absent.filter(|_| self.name != self.disk_name);
-        if let Some((volume, guest)) = self.sitting.leave(absent) {
+        if let Some((volume, guest)) = self.slot_guard.release(absent) {
             cx.guest_ended(volume, guest);
         }
     }
 
     /// Handles expired timers and passes changes of the volume's size on to the device.
-    pub(super) fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), EndReason> {
         if matches!(self.session, Session::HandingOver(until) if until <= cx.now()) {
             let socket = &self.name;
             tracing::warn!(
@@ -190,17 +190,21 @@ impl Connection {
             self.device.drop_removed_memory();
         }
         match (self.disk, cx.size()) {
-            (Disk::Opening(Some(at)), _) if at <= cx.now() => self.open_disk(cx),
-            (Disk::Open(volume), Some(bytes)) => {
+            (DiskState::Opening(Some(at)), _) if at <= cx.now() => self.open_disk(cx),
+            (DiskState::Open(volume), Some(bytes)) => {
                 self.device.set_disk(protocol::Disk { volume, bytes });
-                if std::mem::replace(&mut self.noted_bytes, bytes) != bytes {
-                    self.export.roster.note_size(&self.disk_name, bytes);
+                if std::mem::replace(&mut self.recorded_bytes, bytes) != bytes {
+                    self.export.roster.record_size(&self.disk_name, bytes);
                 }
             }
             _ => {}
         }
         if self.device.awaits_size()
-            && let Some(bytes) = self.export.roster.guess_size(&self.disk_name).map_err(Over::Refused)?
+            && let Some(bytes) = self
+                .export
+                .roster
+                .guess_size(&self.disk_name)
+                .map_err(EndReason::Refused)?
         {
             self.device.guess_size(bytes);
         }

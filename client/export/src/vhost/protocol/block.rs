@@ -7,8 +7,8 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::limits::{CONFIG_BYTES_MAX, RANGE_SECTORS_MAX, RINGS_MAX, SEGMENT_BYTES_MAX, SEGMENTS_MAX};
-use super::memory::{Fault, GuestMemory, Memory};
-use super::ring::{Broken, Chain, Segment};
+use super::memory::{GuestMemory, Memory, MemoryFault};
+use super::ring::{Chain, RingError, Segment};
 
 const SECTOR_BYTES: u64 = 512;
 const HEADER_BYTES: u64 = 16;
@@ -40,8 +40,8 @@ pub(super) enum Status {
     Unsupported = 2,
 }
 
-impl From<Fault> for Status {
-    fn from(_: Fault) -> Status {
+impl From<MemoryFault> for Status {
+    fn from(_: MemoryFault) -> Status {
         Status::IoError
     }
 }
@@ -86,10 +86,10 @@ fn length(segments: &[Segment]) -> u64 {
 
 /// Returns the guest address of the request's status byte. Fails if there is none, since such a request cannot be
 /// completed.
-pub(super) fn status_address(chain: &Chain) -> Result<u64, Broken> {
+pub(super) fn status_address(chain: &Chain) -> Result<u64, RingError> {
     let last = chain.writable.iter().rfind(|segment| segment.bytes > 0);
     last.map(|segment| segment.address + u64::from(segment.bytes) - 1)
-        .ok_or(Broken("a request has no room for its status"))
+        .ok_or(RingError("a request has no room for its status"))
 }
 
 /// Parses the request in `chain`, which must have a status byte. Write data is copied here, because the guest may
@@ -108,7 +108,7 @@ pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result
         WRITE => {
             let offset = offset_of(sector)?;
             let bytes = data_length(sent)? as usize;
-            let mut buffer = BlockBuf::to_be_filled(bytes.div_ceil(BLOCK_BYTES));
+            let mut buffer = BlockBuf::for_overwrite(bytes.div_ceil(BLOCK_BYTES));
             gather(memory, &chain.readable, HEADER_BYTES, &mut buffer[..bytes])?;
             let mut data = buffer.freeze();
             data.truncate(bytes);
@@ -136,7 +136,7 @@ pub(super) fn parse<M: Memory>(memory: &GuestMemory<M>, chain: &Chain) -> Result
 }
 
 /// Reads 16 bytes at offset `skip` of the request's readable buffers, as one little-endian integer.
-fn fields<M: Memory>(memory: &GuestMemory<M>, chain: &Chain, skip: u64) -> Result<u128, Fault> {
+fn fields<M: Memory>(memory: &GuestMemory<M>, chain: &Chain, skip: u64) -> Result<u128, MemoryFault> {
     let mut raw = [0; 16];
     gather(memory, &chain.readable, skip, &mut raw)?;
     Ok(u128::from_le_bytes(raw))
@@ -152,7 +152,7 @@ fn gather<M: Memory>(
     segments: &[Segment],
     mut skip: u64,
     mut into: &mut [u8],
-) -> Result<(), Fault> {
+) -> Result<(), MemoryFault> {
     for segment in segments {
         let skipped = skip.min(segment.bytes.into());
         let count = (u64::from(segment.bytes) - skipped).min(into.len() as u64);
@@ -160,7 +160,7 @@ fn gather<M: Memory>(
         memory.read(segment.address + skipped, part)?;
         (skip, into) = (skip - skipped, rest);
     }
-    into.is_empty().then_some(()).ok_or(Fault)
+    into.is_empty().then_some(()).ok_or(MemoryFault)
 }
 
 /// Copies `pieces` into the request's writable buffers. Returns the number of bytes copied.
@@ -168,7 +168,7 @@ pub(super) fn scatter<M: Memory>(
     memory: &GuestMemory<M>,
     chain: &Chain,
     pieces: &[impl AsRef<[u8]>],
-) -> Result<u32, Fault> {
+) -> Result<u32, MemoryFault> {
     let mut segments = chain.writable.iter();
     let mut address = 0;
     let mut room = 0;
@@ -177,7 +177,7 @@ pub(super) fn scatter<M: Memory>(
         let mut piece = piece.as_ref();
         while !piece.is_empty() {
             if room == 0 {
-                let segment = segments.next().ok_or(Fault)?;
+                let segment = segments.next().ok_or(MemoryFault)?;
                 (address, room) = (segment.address, segment.bytes as usize);
             }
             let (part, rest) = piece.split_at(room.min(piece.len()));

@@ -1,42 +1,42 @@
 //! Access to memory that the export shares with a hypervisor. The other side may change any of it at any time.
 
 use super::limits::REGIONS_MAX;
-use super::message::{RegionPlace, Violation};
+use super::message::{ProtocolViolation, RegionLayout};
 
 /// Number of bytes of guest memory covered by one bit of the migration dirty log.
 const LOG_PAGE_BYTES: u64 = 4096;
 
 /// Error for a shared memory access that is out of bounds or misaligned, or hits a missing page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Fault;
+pub struct MemoryFault;
 
-/// One mapping of shared memory. Offsets are relative to its start. A method that returns a [`Fault`] has had no
+/// One mapping of shared memory. Offsets are relative to its start. A method that returns a [`MemoryFault`] has had no
 /// effect, unless the memory is permanently lost.
 #[allow(clippy::missing_errors_doc, reason = "all methods fail in the same way")]
 pub trait Memory {
     /// Copies bytes from the shared memory at `offset` to `into`.
-    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault>;
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), MemoryFault>;
     /// Copies `from` to the shared memory at `offset`.
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault>;
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault>;
     /// Atomically loads a little-endian `u16`, with acquire ordering.
-    fn load(&self, offset: u64) -> Result<u16, Fault>;
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault>;
     /// Atomically stores a little-endian `u16`, with release ordering.
-    fn store(&self, offset: u64, value: u16) -> Result<(), Fault>;
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault>;
     /// Atomically sets `bits` in one byte, with release ordering.
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault>;
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault>;
 }
 
 /// A guest's memory, addressed by guest physical address. During a live migration every write is recorded in the dirty
 /// log.
 pub(super) struct GuestMemory<M> {
     /// Memory regions, sorted by guest address and non-overlapping.
-    regions: Vec<(RegionPlace, M)>,
+    regions: Vec<(RegionLayout, M)>,
     /// Recently removed regions, newest last, used as a fallback for addresses that no current region covers. Without
     /// them:
     /// 1. QEMU splits a region by removing it and then adding the parts.
     /// 2. The virtqueues keep running in between.
     /// 3. A valid virtqueue would be treated as broken.
-    pub(super) removed: Vec<(RegionPlace, M)>,
+    pub(super) removed: Vec<(RegionLayout, M)>,
     pub(super) log: Option<M>,
     pub(super) is_logging: bool,
 }
@@ -51,18 +51,18 @@ impl<M: Memory> GuestMemory<M> {
         }
     }
 
-    pub(super) fn add(&mut self, place: RegionPlace, mapping: M) -> Result<(), Violation> {
-        let overlaps = |(other, _): &(RegionPlace, M)| other.address < place.end() && place.address < other.end();
+    pub(super) fn add(&mut self, place: RegionLayout, mapping: M) -> Result<(), ProtocolViolation> {
+        let overlaps = |(other, _): &(RegionLayout, M)| other.address < place.end() && place.address < other.end();
         if self.regions.len() >= REGIONS_MAX || self.regions.iter().any(overlaps) {
-            return Err(Violation("regions of memory overlap, or are too many"));
+            return Err(ProtocolViolation("regions of memory overlap, or are too many"));
         }
         let at = self.regions.partition_point(|(other, _)| other.address < place.address);
         self.regions.insert(at, (place, mapping));
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, place: RegionPlace) {
-        let is_it = |(other, _): &mut (RegionPlace, M)| (other.address, other.bytes) == (place.address, place.bytes);
+    pub(super) fn remove(&mut self, place: RegionLayout) {
+        let is_it = |(other, _): &mut (RegionLayout, M)| (other.address, other.bytes) == (place.address, place.bytes);
         self.removed.extend(self.regions.extract_if(.., is_it));
         if self.removed.len() > REGIONS_MAX {
             self.removed.remove(0);
@@ -83,11 +83,11 @@ impl<M: Memory> GuestMemory<M> {
 
     /// Returns the mapping that contains `address`, the offset within it, and the number of bytes from there to its
     /// end.
-    fn find(&self, address: u64) -> Result<(&M, u64, u64), Fault> {
+    fn find(&self, address: u64) -> Result<(&M, u64, u64), MemoryFault> {
         let at = self.regions.partition_point(|(place, _)| place.end() <= address);
         let mut candidates = self.regions.get(at).into_iter().chain(self.removed.iter().rev());
         let found = candidates.find(|(place, _)| (place.address..place.end()).contains(&address));
-        let (place, mapping) = found.ok_or(Fault)?;
+        let (place, mapping) = found.ok_or(MemoryFault)?;
         let offset = address - place.address;
         Ok((mapping, offset, place.bytes - offset))
     }
@@ -97,7 +97,7 @@ impl<M: Memory> GuestMemory<M> {
         self.find(address).is_ok_and(|(.., room)| bytes <= room)
     }
 
-    pub(super) fn read(&self, mut address: u64, mut into: &mut [u8]) -> Result<(), Fault> {
+    pub(super) fn read(&self, mut address: u64, mut into: &mut [u8]) -> Result<(), MemoryFault> {
         while !into.is_empty() {
             let (mapping, offset, room) = self.find(address)?;
             let (part, rest) = into.split_at_mut(room.min(into.len() as u64) as usize);
@@ -107,26 +107,26 @@ impl<M: Memory> GuestMemory<M> {
         Ok(())
     }
 
-    pub(super) fn write(&self, mut address: u64, mut from: &[u8]) -> Result<(), Fault> {
+    pub(super) fn write(&self, mut address: u64, mut from: &[u8]) -> Result<(), MemoryFault> {
         while !from.is_empty() {
             let (mapping, offset, room) = self.find(address)?;
             let (part, rest) = from.split_at(room.min(from.len() as u64) as usize);
             mapping.write(offset, part)?;
-            self.note_dirty(address, part.len() as u64);
+            self.mark_dirty(address, part.len() as u64);
             (address, from) = (address + part.len() as u64, rest);
         }
         Ok(())
     }
 
-    pub(super) fn load(&self, address: u64) -> Result<u16, Fault> {
+    pub(super) fn load(&self, address: u64) -> Result<u16, MemoryFault> {
         let (mapping, offset, _) = self.find(address)?;
         mapping.load(offset)
     }
 
-    pub(super) fn store(&self, address: u64, value: u16) -> Result<(), Fault> {
+    pub(super) fn store(&self, address: u64, value: u16) -> Result<(), MemoryFault> {
         let (mapping, offset, _) = self.find(address)?;
         mapping.store(offset, value)?;
-        self.note_dirty(address, 2);
+        self.mark_dirty(address, 2);
         Ok(())
     }
 
@@ -134,7 +134,7 @@ impl<M: Memory> GuestMemory<M> {
     /// 1. The bit is set.
     /// 2. The hypervisor clears the bit and copies the page.
     /// 3. The page is written, and the migration target never gets the new content.
-    pub(super) fn note_dirty(&self, address: u64, bytes: u64) {
+    pub(super) fn mark_dirty(&self, address: u64, bytes: u64) {
         let Some(log) = self.log.as_ref().filter(|_| self.is_logging) else {
             return;
         };

@@ -3,8 +3,8 @@
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
+use super::inflight;
 use super::limits::{CONFIG_BYTES_MAX, FILES_MAX, PAYLOAD_BYTES_MAX, RING_SIZE_MAX, RINGS_MAX};
-use super::marks;
 
 /// Size in bytes of a message header, which holds the request type, flags and payload length.
 pub const HEADER_BYTES: usize = 12;
@@ -21,11 +21,11 @@ const CONFIG_CHANGED: u32 = 2;
 /// A vhost-user protocol violation by the hypervisor, with a description. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the hypervisor does not follow vhost-user: {0}")]
-pub struct Violation(pub &'static str);
+pub struct ProtocolViolation(pub &'static str);
 
-impl From<DecodeError> for Violation {
-    fn from(_: DecodeError) -> Violation {
-        Violation("a message is too short")
+impl From<DecodeError> for ProtocolViolation {
+    fn from(_: DecodeError) -> ProtocolViolation {
+        ProtocolViolation("a message is too short")
     }
 }
 
@@ -49,7 +49,7 @@ pub struct Window {
 
 /// Location and size of one region of guest memory. Its end address does not overflow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RegionPlace {
+pub struct RegionLayout {
     pub(super) address: u64,
     pub(super) bytes: u64,
     /// Start address of the region in the hypervisor's process.
@@ -59,11 +59,10 @@ pub struct RegionPlace {
 
 /// A vhost-user control request from the hypervisor. All virtqueue indexes are below [`RINGS_MAX`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[allow(missing_docs, reason = "the names are those of the specification")]
 pub enum Message {
     GetFeatures,
     SetFeatures(u64),
-    SetMemTable(Vec<RegionPlace>),
+    SetMemTable(Vec<RegionLayout>),
     SetLogBase(Window),
     SetVringNum(usize, u16),
     /// Sets a virtqueue's descriptor table, used ring and available ring, given as addresses in the hypervisor's
@@ -94,8 +93,8 @@ pub enum Message {
         ring_size: u16,
     },
     GetMaxMemSlots,
-    AddMemReg(RegionPlace),
-    RemMemReg(RegionPlace),
+    AddMemReg(RegionLayout),
+    RemMemReg(RegionLayout),
     /// One of `SET_OWNER`, `RESET_OWNER`, `SET_LOG_FD` and `SET_CONFIG`, which have no effect on this back end.
     Ignored,
 }
@@ -105,13 +104,13 @@ impl Header {
     ///
     /// # Errors
     /// The header has an unsupported version, belongs to a reply, or announces a payload that is too long.
-    pub fn decode(bytes: &[u8]) -> Result<Header, Violation> {
+    pub fn decode(bytes: &[u8]) -> Result<Header, ProtocolViolation> {
         let mut reader = Reader::new(bytes);
         let request = reader.u32()?;
         let flags = reader.u32()?;
         let payload_bytes = reader.u32()? as usize;
         if flags & (VERSION_MASK | IS_REPLY) != VERSION || payload_bytes > PAYLOAD_BYTES_MAX {
-            return Err(Violation("a header makes no sense; is this an NBD client?"));
+            return Err(ProtocolViolation("a header makes no sense; is this an NBD client?"));
         }
         Ok(Header {
             request,
@@ -141,22 +140,22 @@ pub(super) fn config_changed() -> Vec<u8> {
 }
 
 impl Window {
-    fn new(offset: u64, bytes: u64) -> Result<Window, Violation> {
+    fn new(offset: u64, bytes: u64) -> Result<Window, ProtocolViolation> {
         match offset.checked_add(bytes) {
             Some(_) if bytes > 0 => Ok(Window { offset, bytes }),
-            _ => Err(Violation("a region of memory is empty or endless")),
+            _ => Err(ProtocolViolation("a region of memory is empty or endless")),
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Window, Violation> {
+    fn decode(reader: &mut Reader<'_>) -> Result<Window, ProtocolViolation> {
         let bytes = reader.u64()?;
         Window::new(reader.u64()?, bytes)
     }
 }
 
-impl RegionPlace {
-    fn decode(reader: &mut Reader<'_>) -> Result<RegionPlace, Violation> {
-        let place = RegionPlace {
+impl RegionLayout {
+    fn decode(reader: &mut Reader<'_>) -> Result<RegionLayout, ProtocolViolation> {
+        let place = RegionLayout {
             address: reader.u64()?,
             bytes: reader.u64()?,
             host_address: reader.u64()?,
@@ -183,7 +182,7 @@ impl Message {
     ///
     /// # Errors
     /// The request type is unknown, a value is out of range, or a file descriptor is missing.
-    pub fn decode(header: Header, payload: &[u8], files: usize) -> Result<Message, Violation> {
+    pub fn decode(header: Header, payload: &[u8], files: usize) -> Result<Message, ProtocolViolation> {
         let reader = &mut Reader::new(payload);
         let message = match header.request {
             1 => Message::GetFeatures,
@@ -193,7 +192,7 @@ impl Message {
                 let count = (reader.u64()? as u32 as usize).min(FILES_MAX + 1);
                 Message::SetMemTable(
                     (0..count)
-                        .map(|_| RegionPlace::decode(reader))
+                        .map(|_| RegionLayout::decode(reader))
                         .collect::<Result<_, _>>()?,
                 )
             }
@@ -206,7 +205,7 @@ impl Message {
             }
             10 => Message::SetVringBase(ring(reader.u32()?)?, reader.u32()? as u16),
             11 => Message::GetVringBase(ring(reader.u32()?)?),
-            12 if files == 0 => return Err(Violation("a ring has no eventfd for kicks")),
+            12 if files == 0 => return Err(ProtocolViolation("a ring has no eventfd for kicks")),
             12 => Message::SetVringKick(ring_with_file(reader, files)?),
             13 => Message::SetVringCall(ring_with_file(reader, files)?),
             14 => Message::SetVringErr(ring_with_file(reader, files)?),
@@ -217,19 +216,19 @@ impl Message {
             21 => Message::SetBackendReqFd,
             24 => match (reader.u32()? as usize, reader.u32()? as usize) {
                 (offset, bytes) if offset + bytes <= CONFIG_BYTES_MAX => Message::GetConfig { offset, bytes },
-                _ => return Err(Violation("it reads beyond the configuration space")),
+                _ => return Err(ProtocolViolation("it reads beyond the configuration space")),
             },
             31 => {
                 let _bytes = reader.u64()?;
                 let _offset = reader.u64()?;
-                let (rings, ring_size) = rings_of_marks(reader)?;
+                let (rings, ring_size) = inflight_dimensions(reader)?;
                 Message::GetInflightFd { rings, ring_size }
             }
             32 => {
                 let window = Window::decode(reader)?;
-                let (rings, ring_size) = rings_of_marks(reader)?;
-                if window.bytes < marks::bytes_for(rings, ring_size) {
-                    return Err(Violation("the memory for requests in flight is too small"));
+                let (rings, ring_size) = inflight_dimensions(reader)?;
+                if window.bytes < inflight::bytes_for(rings, ring_size) {
+                    return Err(ProtocolViolation("the memory for requests in flight is too small"));
                 }
                 Message::SetInflightFd {
                     window,
@@ -238,20 +237,20 @@ impl Message {
                 }
             }
             36 => Message::GetMaxMemSlots,
-            37 => Message::AddMemReg(reader.u64().map(|_padding| RegionPlace::decode(reader))??),
-            38 => Message::RemMemReg(reader.u64().map(|_padding| RegionPlace::decode(reader))??),
-            _ => return Err(Violation("it uses a feature that was not offered")),
+            37 => Message::AddMemReg(reader.u64().map(|_padding| RegionLayout::decode(reader))??),
+            38 => Message::RemMemReg(reader.u64().map(|_padding| RegionLayout::decode(reader))??),
+            _ => return Err(ProtocolViolation("it uses a feature that was not offered")),
         };
         match message.windows().len() {
             count if count == 0 || count == files => Ok(message),
-            _ => Err(Violation("memory comes without its file")),
+            _ => Err(ProtocolViolation("memory comes without its file")),
         }
     }
 
     /// Returns the range to map for each attached file, in order. Empty if the message shares no memory.
     pub fn windows(&self) -> Vec<Window> {
         match self {
-            Message::SetMemTable(places) => places.iter().map(RegionPlace::window).collect(),
+            Message::SetMemTable(places) => places.iter().map(RegionLayout::window).collect(),
             Message::AddMemReg(place) => vec![place.window()],
             Message::SetLogBase(window) | Message::SetInflightFd { window, .. } => vec![*window],
             _ => Vec::new(),
@@ -259,28 +258,28 @@ impl Message {
     }
 }
 
-fn ring(number: u32) -> Result<usize, Violation> {
+fn ring(number: u32) -> Result<usize, ProtocolViolation> {
     let number = number as usize;
     (number < RINGS_MAX)
         .then_some(number)
-        .ok_or(Violation("it has too many rings"))
+        .ok_or(ProtocolViolation("it has too many rings"))
 }
 
-fn ring_size(size: u32) -> Result<u16, Violation> {
+fn ring_size(size: u32) -> Result<u16, ProtocolViolation> {
     (size.is_power_of_two() && size <= RING_SIZE_MAX.into())
         .then_some(size as u16)
-        .ok_or(Violation("the size of a ring is no power of two up to 1024"))
+        .ok_or(ProtocolViolation("the size of a ring is no power of two up to 1024"))
 }
 
-fn ring_with_file(reader: &mut Reader<'_>, files: usize) -> Result<usize, Violation> {
+fn ring_with_file(reader: &mut Reader<'_>, files: usize) -> Result<usize, ProtocolViolation> {
     let word = reader.u64()?;
     match files == usize::from(word & HAS_NO_FILE == 0) {
         true => ring(u32::from(word as u8)),
-        false => Err(Violation("an eventfd is missing, or is one too many")),
+        false => Err(ProtocolViolation("an eventfd is missing, or is one too many")),
     }
 }
 
-fn rings_of_marks(reader: &mut Reader<'_>) -> Result<(u16, u16), Violation> {
+fn inflight_dimensions(reader: &mut Reader<'_>) -> Result<(u16, u16), ProtocolViolation> {
     let rings = reader.u16()?;
     ring(u32::from(rings).wrapping_sub(1))?;
     Ok((rings, ring_size(reader.u16()?.into())?))

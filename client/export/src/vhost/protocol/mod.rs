@@ -4,18 +4,18 @@
 //! Based on QEMU's `docs/interop/vhost-user.rst`, and on sections 2.7 (split virtqueues) and 5.2 (block device) of
 //! VIRTIO 1.2. `DESIGN.md` lists the invariants.
 //!
-//! Reading order: `memory` (shared memory), `ring` and `marks` (taking, tracking and completing requests), `block`
+//! Reading order: `memory` (shared memory), `ring` and `inflight` (taking, tracking and completing requests), `block`
 //! (virtio-blk request format), `message` (control messages), `device` (the state machine for one connection).
 
 mod block;
 mod device;
+mod inflight;
 pub mod limits;
-mod marks;
 mod memory;
 mod message;
 mod ring;
 
 pub use block::Disk;
 pub use device::{Action, Device, Token};
-pub use memory::{Fault, Memory};
-pub use message::{HEADER_BYTES, Header, Message, Violation, Window};
+pub use memory::{Memory, MemoryFault};
+pub use message::{HEADER_BYTES, Header, Message, ProtocolViolation, Window};

@@ -6,9 +6,9 @@ use std::sync::atomic::{Ordering, fence};
 
 use smallvec::SmallVec;
 
+use super::inflight::InflightQueue;
 use super::limits::RING_SIZE_MAX;
-use super::marks::Marks;
-use super::memory::{Fault, GuestMemory, Memory};
+use super::memory::{GuestMemory, Memory, MemoryFault};
 
 const DESCRIPTOR_BYTES: u64 = 16;
 const HAS_NEXT: u16 = 1;
@@ -19,11 +19,11 @@ const IS_QUIET: u16 = 1;
 
 /// Error for a virtqueue that the guest has corrupted, with a description.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Broken(pub(super) &'static str);
+pub(super) struct RingError(pub(super) &'static str);
 
-impl From<Fault> for Broken {
-    fn from(_: Fault) -> Broken {
-        Broken("it names memory that the guest does not have")
+impl From<MemoryFault> for RingError {
+    fn from(_: MemoryFault) -> RingError {
+        RingError("it names memory that the guest does not have")
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Ring {
     /// Head descriptors of the requests that a previous export process took but did not complete, oldest first.
     inherited: VecDeque<u16>,
     /// Whether each request is in flight, indexed by its head descriptor.
-    is_open: Vec<bool>,
+    is_in_flight: Vec<bool>,
     order: u64,
 }
 
@@ -79,14 +79,14 @@ impl Layout {
 }
 
 impl Ring {
-    /// Starts the virtqueue at available index `base`. If `marks` is given, it starts after the completed and in-flight
+    /// Starts the virtqueue at available index `base`. If `inflight` is given, it starts after the completed and in-flight
     /// requests instead, because a hypervisor whose export died does not know how far that export got.
     pub(super) fn start<M: Memory>(
         layout: Layout,
         base: u16,
         memory: &GuestMemory<M>,
-        marks: Option<Marks<'_, M>>,
-    ) -> Result<Ring, Broken> {
+        marks: Option<InflightQueue<'_, M>>,
+    ) -> Result<Ring, RingError> {
         let size = u64::from(layout.size);
         let parts = [
             (layout.descriptors, DESCRIPTOR_BYTES * size),
@@ -94,10 +94,10 @@ impl Ring {
             (layout.used, 6 + 8 * size),
         ];
         if !parts.iter().all(|(address, bytes)| memory.has(*address, *bytes)) {
-            return Err(Fault.into());
+            return Err(MemoryFault.into());
         }
         // The previous export may have died between writing to the used ring and setting the bit in the dirty log.
-        memory.note_dirty(parts[2].0, parts[2].1);
+        memory.mark_dirty(parts[2].0, parts[2].1);
         let used = memory.load(layout.used + 2)?;
         let marked = marks.map(|marks| marks.recover(layout.size, used)).transpose()?;
         let mut ring = Ring {
@@ -106,11 +106,11 @@ impl Ring {
             next_used: used,
             signalled: used,
             inherited: VecDeque::new(),
-            is_open: vec![false; layout.size.into()],
+            is_in_flight: vec![false; layout.size.into()],
             order: 0,
         };
         for (order, head) in marked.into_iter().flatten() {
-            (ring.order, ring.is_open[usize::from(head)]) = (order, true);
+            (ring.order, ring.is_in_flight[usize::from(head)]) = (order, true);
             ring.inherited.push_back(head);
         }
         Ok(ring)
@@ -134,21 +134,21 @@ impl Ring {
     pub(super) fn take<M: Memory>(
         &mut self,
         memory: &GuestMemory<M>,
-        marks: Option<Marks<'_, M>>,
-    ) -> Result<Option<Chain>, Broken> {
+        marks: Option<InflightQueue<'_, M>>,
+    ) -> Result<Option<Chain>, RingError> {
         if let Some(head) = self.inherited.pop_front() {
             return self.walk(memory, head).map(Some);
         }
         let layout = &self.layout;
         match memory.load(layout.available + 2)?.wrapping_sub(self.next_available) {
             0 => return Ok(None),
-            count if count > layout.size => return Err(Broken("it offers more requests than it has room for")),
+            count if count > layout.size => return Err(RingError("it offers more requests than it has room for")),
             _ => {}
         }
         let head = memory.load(layout.available_at(self.next_available % layout.size))?;
         let chain = self.walk(memory, head)?;
-        if std::mem::replace(&mut self.is_open[usize::from(head)], true) {
-            return Err(Broken("it offers a request that is in progress"));
+        if std::mem::replace(&mut self.is_in_flight[usize::from(head)], true) {
+            return Err(RingError("it offers a request that is in progress"));
         }
         self.order = self.order.wrapping_add(1);
         if let Some(marks) = marks {
@@ -160,7 +160,7 @@ impl Ring {
 
     /// Copies the descriptor chain that starts at `head`. Each descriptor is read only once, since the guest may modify
     /// it.
-    fn walk<M: Memory>(&self, memory: &GuestMemory<M>, head: u16) -> Result<Chain, Broken> {
+    fn walk<M: Memory>(&self, memory: &GuestMemory<M>, head: u16) -> Result<Chain, RingError> {
         let mut chain = Chain {
             head,
             ..Chain::default()
@@ -171,7 +171,7 @@ impl Ring {
         let mut index = head;
         for _ in 0..=RING_SIZE_MAX {
             if u64::from(index) >= entries {
-                return Err(Broken("a descriptor is outside its table"));
+                return Err(RingError("a descriptor is outside its table"));
             }
             let mut raw = [0; DESCRIPTOR_BYTES as usize];
             memory.read(table + DESCRIPTOR_BYTES * u64::from(index), &mut raw)?;
@@ -180,10 +180,10 @@ impl Ring {
             let bytes = (raw >> 64) as u32;
             let flags = (raw >> 96) as u16;
             let next = (raw >> 112) as u16;
-            address.checked_add(bytes.into()).ok_or(Fault)?;
+            address.checked_add(bytes.into()).ok_or(MemoryFault)?;
             if flags & IS_INDIRECT != 0 {
                 if std::mem::replace(&mut is_indirect, true) {
-                    return Err(Broken("an indirect table names another one"));
+                    return Err(RingError("an indirect table names another one"));
                 }
                 (table, entries, index) = (address, u64::from(bytes) / DESCRIPTOR_BYTES, 0);
                 continue;
@@ -191,26 +191,26 @@ impl Ring {
             match flags & IS_WRITABLE != 0 {
                 true => chain.writable.push(Segment { address, bytes }),
                 false if chain.writable.is_empty() => chain.readable.push(Segment { address, bytes }),
-                false => return Err(Broken("a readable buffer follows a writable one")),
+                false => return Err(RingError("a readable buffer follows a writable one")),
             }
             if flags & HAS_NEXT == 0 {
                 return Ok(chain);
             }
             index = next;
         }
-        Err(Broken("a chain of descriptors does not end"))
+        Err(RingError("a chain of descriptors does not end"))
     }
 
     /// Completes request `head` by adding it to the used ring. `written` is the number of bytes written to its buffers.
-    pub(super) fn answer<M: Memory>(
+    pub(super) fn complete<M: Memory>(
         &mut self,
         memory: &GuestMemory<M>,
-        marks: Option<Marks<'_, M>>,
+        marks: Option<InflightQueue<'_, M>>,
         head: u16,
         written: u32,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), RingError> {
         assert!(
-            std::mem::take(&mut self.is_open[usize::from(head)]),
+            std::mem::take(&mut self.is_in_flight[usize::from(head)]),
             "{head} is answered twice"
         );
         let element = u64::from(written) << 32 | u64::from(head);
@@ -220,7 +220,7 @@ impl Ring {
         )?;
         self.next_used = self.next_used.wrapping_add(1);
         if let Some(marks) = &marks {
-            marks.announce(head)?;
+            marks.set_last_completed(head)?;
         }
         memory.store(self.layout.used + 2, self.next_used)?;
         if let Some(marks) = &marks {
@@ -246,7 +246,7 @@ impl Ring {
 
     /// Enables or suppresses guest notifications (kicks) for new requests. After enabling them, check the virtqueue
     /// once more to avoid missing a request.
-    pub(super) fn want_kicks<M: Memory>(&self, memory: &GuestMemory<M>, wants: bool) {
+    pub(super) fn set_kicks_enabled<M: Memory>(&self, memory: &GuestMemory<M>, wants: bool) {
         // A fault can be ignored here, because it recurs at the next request or completion.
         let _ = match (self.layout.has_events, wants) {
             (true, true) => memory.store(self.layout.used_at(self.layout.size), self.next_available),

@@ -10,7 +10,7 @@ use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::MemberId;
 use crate::replication::group::compare::Comparison;
-use crate::replication::group::{Group, Mask, Role, Slot};
+use crate::replication::group::{Group, Role, Slot, SlotMask};
 use crate::replication::limits::DAMAGE_NOTED_MAX;
 use crate::units::BlockRange;
 use crate::views::ViewTable;
@@ -18,11 +18,11 @@ use crate::views::ViewTable;
 /// The known damaged blocks of one member, so that each is logged and counted only once. The set is bounded; further
 /// blocks are still repaired, but not counted.
 #[derive(Default)]
-pub(crate) struct Noted {
+pub(crate) struct DamagedBlocks {
     blocks: BTreeSet<(ChunkIndex, Layer, u32)>,
 }
 
-impl Noted {
+impl DamagedBlocks {
     /// Returns the number of recorded damaged blocks.
     pub(crate) fn len(&self) -> usize {
         self.blocks.len()
@@ -53,7 +53,7 @@ impl Noted {
 impl Group {
     /// Handles a device's report of unreadable blocks in this group. Reports may be repeated, and may list blocks that
     /// are already being repaired.
-    pub(crate) fn told_damaged(&mut self, cx: &mut Context, member: MemberId, runs: &[(Layer, BlockRange)]) {
+    pub(crate) fn handle_damage_report(&mut self, cx: &mut Context, member: MemberId, runs: &[(Layer, BlockRange)]) {
         let Some(slot) = self.slots(|replica| replica.member == member).iter().next() else {
             return;
         };
@@ -64,8 +64,8 @@ impl Group {
         }
         for (layer, range) in runs {
             if cx.settings.layout.group_of(range.chunk()) != self.index {
-                let words = format!("it says that {range} is damaged, which is not of group {}", self.index);
-                return cx.refused(member, words);
+                let message = format!("it says that {range} is damaged, which is not of group {}", self.index);
+                return cx.log_refusal(member, message);
             }
             // The report may be based on an older view table, so map the layer to its current view.
             if let Some(view) = cx.views.table.view_of_layer(*layer) {
@@ -87,15 +87,15 @@ impl Group {
                 // 38).
                 self.replicas[slot].dirty.remove(layer, block);
             } else {
-                self.miss(slot, layer, block);
+                self.mark_dirty(slot, layer, block);
             }
-            self.tell_damage(cx, slot, layer, block);
+            self.report_damage(cx, slot, layer, block);
         }
     }
 
     /// Records that a member has read these blocks successfully. Any that were lost no longer are, and are marked dirty
     /// on the members in `others`.
-    pub(crate) fn found_again(&mut self, cx: &mut Context, others: Mask, layer: Layer, range: BlockRange) {
+    pub(crate) fn mark_readable(&mut self, cx: &mut Context, others: SlotMask, layer: Layer, range: BlockRange) {
         if !self.lost.intersects(layer, range) {
             return;
         }
@@ -105,7 +105,7 @@ impl Group {
             // If the entire chunk is marked as lost, a single block can't be removed from the set.
             if was_lost && !self.lost.intersects(layer, block) {
                 for other in others.iter() {
-                    self.miss(other, layer, block);
+                    self.mark_dirty(other, layer, block);
                 }
             }
         }
@@ -115,25 +115,25 @@ impl Group {
     /// Clears the lost mark of blocks that a copy's source read successfully during a comparison, even if it had listed
     /// them as damaged. Otherwise: 1. A read error is transient, and the copy is good. 2. A device joins. 3. Guest
     /// reads of the block fail, because reads of lost blocks fail immediately while a device joins.
-    pub(super) fn found_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
-        let compared = self.phase.comparison().map_or(Mask::NONE, Comparison::participants);
+    pub(super) fn mark_readable_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
+        let compared = self.phase.comparison().map_or(SlotMask::NONE, Comparison::participants);
         // A member that may have a lost block keeps its own version, which may be newer, so it must be compared first.
-        let is_open = self.replicas.values().any(|replica| replica.may_have_lost);
+        let is_open = self.replicas.values().any(|replica| replica.may_hold_lost_blocks);
         if !compared.contains(target) || is_open || cx.limits.found_stays_lost() {
             return;
         }
         let job = &self.replicas[target].jobs[&job];
-        let others = compared.minus(Mask::one(job.source)).minus(Mask::one(target));
+        let others = compared.minus(SlotMask::one(job.source)).minus(SlotMask::one(target));
         let layer = job.layer;
         for (block, state) in blocks_of(job.range).zip(states) {
             if state.content != Content::Damaged {
-                self.found_again(cx, others, layer, block);
+                self.mark_readable(cx, others, layer, block);
             }
         }
     }
 
     /// Counts and logs a damaged block, unless it was already recorded.
-    pub(crate) fn tell_damage(&mut self, cx: &mut Context, slot: Slot, layer: Layer, block: BlockRange) {
+    pub(crate) fn report_damage(&mut self, cx: &mut Context, slot: Slot, layer: Layer, block: BlockRange) {
         if !self.replicas[slot].damaged.insert(layer, block) {
             return;
         }
@@ -147,9 +147,9 @@ impl Group {
     }
 
     /// Counts and logs the damaged blocks that a comparison found on a member.
-    pub(crate) fn tell_damages(&mut self, cx: &mut Context, slot: Slot, found: &[(Layer, BlockRange)]) {
+    pub(crate) fn report_damaged_range(&mut self, cx: &mut Context, slot: Slot, found: &[(Layer, BlockRange)]) {
         for (layer, range) in found {
-            blocks_of(*range).for_each(|block| self.tell_damage(cx, slot, *layer, block));
+            blocks_of(*range).for_each(|block| self.report_damage(cx, slot, *layer, block));
         }
     }
 
@@ -171,29 +171,29 @@ impl Group {
     /// Returns true if a member is the *last* one (rule 38): every other in-sync member has been given up on. It must
     /// also have received every acknowledged write, which is guaranteed if the seal quorum is a single member.
     pub(crate) fn is_last(&self, cx: &Context, slot: Slot) -> bool {
-        let others = self.in_sync.minus(Mask::one(slot));
+        let others = self.in_sync.minus(SlotMask::one(slot));
         self.in_sync.contains(slot)
             && !self.replicas[slot].resync
             && cx.settings.quorums.seal(self.in_sync.len()) == 1
-            && others.minus(self.given_up(cx)).is_empty()
+            && others.minus(self.abandoned_members(cx)).is_empty()
     }
 
     /// Returns the usable in-sync members that may hold a good copy of blocks currently marked as lost.
-    pub(crate) fn finders(&self, cx: &Context) -> Mask {
+    pub(crate) fn recovery_candidates(&self, cx: &Context) -> SlotMask {
         if self.lost.is_empty() || !self.phase.is_serving() {
-            return Mask::NONE;
+            return SlotMask::NONE;
         }
-        let finders = self.slots(|replica| replica.joined && replica.may_have_lost);
-        finders.and(self.in_sync).minus(self.given_up(cx))
+        let finders = self.slots(|replica| replica.joined && replica.may_hold_lost_blocks);
+        finders.and(self.in_sync).minus(self.abandoned_members(cx))
     }
 
     /// Returns true if there is damage that may soon be repaired from a member that has only briefly been unavailable.
     pub(crate) fn may_be_repaired_soon(&self, cx: &Context) -> bool {
         let has_damage = |slot: Slot| self.replicas[slot].damaged.len() > 0;
         let away = self
-            .slots(|replica| !replica.joined || replica.silent)
+            .slots(|replica| !replica.joined || replica.unresponsive)
             .and(self.in_sync);
-        self.in_sync.iter().any(has_damage) && !away.minus(self.given_up(cx)).is_empty()
+        self.in_sync.iter().any(has_damage) && !away.minus(self.abandoned_members(cx)).is_empty()
     }
 }
 

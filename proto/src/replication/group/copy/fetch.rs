@@ -6,7 +6,7 @@
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Fetch, Message};
 use crate::replication::attachment::context::Context;
-use crate::replication::group::{Ask, Group, Mask, Slot};
+use crate::replication::group::{Group, GroupQuery, Slot, SlotMask};
 
 impl Group {
     /// Requests that `target` fetch a copy job's blocks directly from the source. Returns false if a fetch is not
@@ -17,7 +17,7 @@ impl Group {
         let to = self.replicas[target].member;
 
         // Don't fetch before the group is served: guests are waiting, and a hung source would get the target skipped.
-        if !self.phase.is_serving() || cx.members.is_cut((from, to), cx.now) {
+        if !self.phase.is_serving() || cx.members.is_pair_unreachable((from, to), cx.now) {
             return false;
         }
         let Some(fetch) = self.fetch_of(cx, target, job).map(Message::Fetch) else {
@@ -25,8 +25,8 @@ impl Group {
         };
         let state = self.replicas[target].jobs.get_mut(&job);
         state.expect("it was just there").is_fetch = true;
-        let what = Ask::CopyFetch { target, job };
-        self.send(cx, Mask::one(target), Class::Repair, fetch, what);
+        let what = GroupQuery::CopyFetch { target, job };
+        self.send(cx, SlotMask::one(target), Class::Repair, fetch, what);
         true
     }
 
@@ -44,7 +44,7 @@ impl Group {
             group: self.index,
             layer: state.layer,
             range: state.range,
-            why: self.copy_source(cx, target),
+            source: self.copy_source(cx, target),
             from: source.card.clone()?,
             recovered: source.recovered?,
             commit: source.commit,
@@ -58,14 +58,14 @@ impl Group {
     /// another source is tried, and the member is treated as rejecting copies.
     pub(crate) fn source_unreachable(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         if let Some(state) = self.replicas[target].jobs.get(&job) {
-            cx.note_cut((self.member_at(state.source), self.member_at(target)), failed);
-            self.could_not(cx, target, Ask::CopyWrite { target, job });
+            cx.mark_pair_unreachable((self.member_at(state.source), self.member_at(target)), failed);
+            self.record_refusal(cx, target, GroupQuery::CopyWrite { target, job });
         }
     }
 
     /// Handles the response that a fetch is durable on `target`.
     pub(crate) fn fetch_done(&mut self, cx: &mut Context, target: Slot, job: u64) {
-        let given_up = self.replicas[target].jobs.get(&job).is_some_and(|job| job.given_up);
+        let given_up = self.replicas[target].jobs.get(&job).is_some_and(|job| job.abandoned);
         if given_up {
             // The source disconnected or left in the meantime, so the result can't be trusted (rule 42).
             self.copy_lost(cx, target, job);
@@ -81,10 +81,10 @@ impl Group {
         };
         let layer = state.layer;
         let range = state.range;
-        let given_up = state.given_up;
+        let given_up = state.abandoned;
         let pair = (self.replicas[state.source].member, self.replicas[target].member);
         if failed.kind == FailureKind::PeerUnreachable && !given_up {
-            cx.note_cut(pair, failed);
+            cx.mark_pair_unreachable(pair, failed);
         }
         let source = self.fastest_source(cx, target, layer, range);
         let Some(source) = source.filter(|_| !given_up && self.replicas[target].joined) else {
@@ -98,14 +98,14 @@ impl Group {
 
     /// Invalidates all in-flight fetches from a member that disconnected or is leaving (rule 42). Their responses are
     /// still awaited, because until then the copies may still be written (rule 43).
-    pub(crate) fn give_up_fetches_from(&mut self, slot: Slot) {
+    pub(crate) fn abandon_fetches_from(&mut self, slot: Slot) {
         for replica in self.replicas.values_mut() {
             for job in replica
                 .jobs
                 .values_mut()
                 .filter(|job| job.is_fetch && job.source == slot)
             {
-                job.given_up = true;
+                job.abandoned = true;
             }
         }
     }

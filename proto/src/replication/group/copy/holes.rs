@@ -10,23 +10,23 @@ use crate::frame::Class;
 use crate::ids::{Layer, Version};
 use crate::message::{Collect, Collected, CopyHole, Message};
 use crate::replication::attachment::context::Context;
-use crate::replication::group::copy::job::Job;
-use crate::replication::group::{Ask, Group, Mask, Slot};
+use crate::replication::group::copy::job::CopyJob;
+use crate::replication::group::{Group, GroupQuery, Slot, SlotMask};
 use crate::units::BlockRange;
 
 /// The holes found in a source member's block list for a range.
 #[derive(PartialEq, Eq, Debug)]
-struct Survey {
+struct HoleScan {
     /// The holes and their block states, in block order.
     holes: Vec<(BlockRange, BlockState)>,
     /// Offset of the first block that the list does not cover.
     end: u32,
 }
 
-impl Survey {
+impl HoleScan {
     /// Extracts the holes of `range` from a list page. `None` if the page is out of order or covers nothing of the
     /// range.
-    fn of(layer: Layer, range: BlockRange, page: &Collected) -> Option<Survey> {
+    fn of(layer: Layer, range: BlockRange, page: &Collected) -> Option<HoleScan> {
         let at = |block| Cursor {
             chunk: range.chunk(),
             layer,
@@ -37,7 +37,7 @@ impl Survey {
             Some(next) if next < at(range.end()) => next.block,
             _ => range.end(),
         };
-        let mut survey = Survey { holes: Vec::new(), end };
+        let mut survey = HoleScan { holes: Vec::new(), end };
         let mut known = range.start();
         for run in &page.runs {
             if (run.range.chunk(), run.layer) != (range.chunk(), layer) || run.range.start() >= end {
@@ -77,7 +77,7 @@ impl Survey {
 
 impl Group {
     /// Requests a block list from `source`, to find the holes in a long run that `target` lacks.
-    pub(crate) fn start_survey(
+    pub(crate) fn start_hole_scan(
         &mut self,
         cx: &mut Context,
         target: Slot,
@@ -93,21 +93,27 @@ impl Group {
                 layer,
                 block: range.start(),
             },
-            to: Cursor::behind(layer, &range),
+            to: Cursor::after(layer, &range),
             above: Version::ZERO,
             blocks: crate::message::Blocks::Born(cx.views.number),
         };
-        let job = self.add_job(target, Job::new(layer, range, source));
+        let job = self.add_job(target, CopyJob::new(layer, range, source));
         let replica = &mut self.replicas[target];
         // Take the range out now: a block that becomes dirty from here on may be newer than the list, and must stay in
         // the map.
         replica.dirty.take(layer, range);
-        replica.jobs.get_mut(&job).expect("it was just added").is_survey = true;
-        let what = Ask::Survey { target, job };
-        self.send(cx, Mask::one(source), Class::Repair, Message::Collect(collect), what);
+        replica.jobs.get_mut(&job).expect("it was just added").is_hole_scan = true;
+        let what = GroupQuery::HoleScan { target, job };
+        self.send(
+            cx,
+            SlotMask::one(source),
+            Class::Repair,
+            Message::Collect(collect),
+            what,
+        );
     }
 
-    fn add_job(&mut self, target: Slot, state: Job) -> u64 {
+    fn add_job(&mut self, target: Slot, state: CopyJob) -> u64 {
         let job = self.next_job;
         self.next_job += 1;
         self.replicas[target].jobs.insert(job, state);
@@ -116,18 +122,18 @@ impl Group {
 
     /// Handles the source's block list for a dirty run: sends its long holes to `target`, and puts the rest back into
     /// the dirty map.
-    pub(crate) fn surveyed(&mut self, cx: &mut Context, target: Slot, job: u64, page: &Collected) {
+    pub(crate) fn handle_hole_scan(&mut self, cx: &mut Context, target: Slot, job: u64, page: &Collected) {
         let limits = cx.limits;
         let replica = &mut self.replicas[target];
-        let Some(asked) = replica.jobs.get(&job) else { return };
-        let layer = asked.layer;
-        let range = asked.range;
-        let source = asked.source;
-        let survey = Survey::of(layer, range, page).filter(|_| replica.joined);
-        let Some(Survey { holes, mut end }) = survey else {
+        let Some(scan) = replica.jobs.get(&job) else { return };
+        let layer = scan.layer;
+        let range = scan.range;
+        let source = scan.source;
+        let survey = HoleScan::of(layer, range, page).filter(|_| replica.joined);
+        let Some(HoleScan { holes, mut end }) = survey else {
             return self.copy_lost(cx, target, job);
         };
-        let asked = replica.jobs.remove(&job).expect("it was just there");
+        let scan = replica.jobs.remove(&job).expect("it was just there");
         let mut from = range.start();
         for (hole, state) in holes.into_iter().filter(|(hole, _)| hole.count() >= limits.copy_blocks) {
             if !self.replicas[target].takes_copy(&limits) {
@@ -135,11 +141,10 @@ impl Group {
                 end = hole.start();
                 break;
             }
-            self.lacks_again(target, &asked, (from, hole.start()));
+            self.mark_dirty_again(target, &scan, (from, hole.start()));
             from = hole.end();
-            let mut copied = Job::new(layer, hole, source);
-            asked
-                .written(hole)
+            let mut copied = CopyJob::new(layer, hole, source);
+            scan.written(hole)
                 .into_iter()
                 .for_each(|run| copied.supersede(layer, run));
             let job = self.add_job(target, copied);
@@ -155,14 +160,14 @@ impl Group {
             });
             self.send_copy(cx, target, job, copy);
         }
-        self.lacks_again(target, &asked, (from, range.end()));
+        self.mark_dirty_again(target, &scan, (from, range.end()));
         let replica = &mut self.replicas[target];
         replica.copy_from = (range.chunk(), layer, range.start());
-        replica.surveyed = Some((range.chunk(), layer, end));
+        replica.holes_scanned = Some((range.chunk(), layer, end));
         self.touch(cx);
     }
 
-    fn lacks_again(&mut self, target: Slot, job: &Job, (start, end): (u32, u32)) {
+    fn mark_dirty_again(&mut self, target: Slot, job: &CopyJob, (start, end): (u32, u32)) {
         let Some(part) = BlockRange::new(job.range.chunk(), start, end - start) else {
             return;
         };
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_tells_the_holes_of_a_range_and_what_it_leaves_out_was_never_written() {
+    fn list_yields_the_holes_of_a_range_and_omitted_blocks_were_never_written() {
         let zero = state(Content::Zero, 7);
         let data = state(Content::Data(Checksum(1)), 8);
         let runs = [
@@ -217,7 +222,7 @@ mod tests {
             (range(130, 4), state(Content::Damaged, 9)),
             (range(140, 100), zero),
         ];
-        let survey = Survey::of(Layer(0), range(100, 100), &page(&runs, None)).unwrap();
+        let survey = HoleScan::of(Layer(0), range(100, 100), &page(&runs, None)).unwrap();
         let expected = [
             (range(100, 15), zero),
             (range(115, 5), BlockState::ABSENT),
@@ -225,13 +230,13 @@ mod tests {
             (range(140, 60), zero),
         ];
         assert_eq!((survey.holes.as_slice(), survey.end), (expected.as_slice(), 200));
-        let part = Survey::of(Layer(0), range(100, 100), &page(&runs[..3], Some(130))).unwrap();
+        let part = HoleScan::of(Layer(0), range(100, 100), &page(&runs[..3], Some(130))).unwrap();
         assert_eq!(
             (part.holes.len(), part.end),
             (2, 130),
             "nothing is said of what follows"
         );
-        let none = Survey::of(Layer(0), range(100, 100), &page(&[], None)).unwrap();
+        let none = HoleScan::of(Layer(0), range(100, 100), &page(&[], None)).unwrap();
         assert_eq!(none.holes, [(range(100, 100), BlockState::ABSENT)]);
     }
 
@@ -239,7 +244,7 @@ mod tests {
     fn a_list_that_ends_before_the_last_block_of_a_range_says_nothing_of_it() {
         let data = state(Content::Data(Checksum(1)), 8);
         let page = page(&[(range(100, 10), data)], Some(199));
-        let survey = Survey::of(Layer(0), range(100, 100), &page).unwrap();
+        let survey = HoleScan::of(Layer(0), range(100, 100), &page).unwrap();
         assert_eq!(
             (survey.holes.as_slice(), survey.end),
             ([(range(110, 89), BlockState::ABSENT)].as_slice(), 199)
@@ -249,7 +254,7 @@ mod tests {
     #[test]
     fn a_list_out_of_order_or_without_progress_is_not_believed() {
         let zero = state(Content::Zero, 7);
-        let of = |runs: &[_], next| Survey::of(Layer(0), range(100, 100), &page(runs, next));
+        let of = |runs: &[_], next| HoleScan::of(Layer(0), range(100, 100), &page(runs, next));
         assert_eq!(of(&[(range(120, 5), zero), (range(110, 5), zero)], None), None);
         assert_eq!(of(&[(range(120, 5), zero), (range(122, 5), zero)], None), None);
         assert_eq!(of(&[], Some(100)), None);

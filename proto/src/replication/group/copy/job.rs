@@ -5,30 +5,30 @@ use crate::replication::group::Slot;
 use crate::units::BlockRange;
 
 /// An in-flight copy to a member, or an in-flight survey that looks for holes in a range the member lacks.
-pub(crate) struct Job {
+pub(crate) struct CopyJob {
     pub(crate) layer: Layer,
     pub(crate) range: BlockRange,
     pub(crate) source: Slot,
     /// True if this job only lists the range on the source, to find its holes.
-    pub(crate) is_survey: bool,
+    pub(crate) is_hole_scan: bool,
     /// True if the target fetches the blocks directly from the source.
     pub(crate) is_fetch: bool,
     /// True if the source of this fetch disconnected or left. The blocks then count as missing regardless of the
     /// response (rule 42).
-    pub(crate) given_up: bool,
+    pub(crate) abandoned: bool,
     /// Bitmap of the blocks that guest writes have made durable on the target since the job started.
     superseded: Vec<u64>,
 }
 
-impl Job {
-    pub(crate) fn new(layer: Layer, range: BlockRange, source: Slot) -> Job {
-        Job {
+impl CopyJob {
+    pub(crate) fn new(layer: Layer, range: BlockRange, source: Slot) -> CopyJob {
+        CopyJob {
             layer,
             range,
             source,
-            is_survey: false,
+            is_hole_scan: false,
             is_fetch: false,
-            given_up: false,
+            abandoned: false,
             superseded: vec![0; range.count().div_ceil(64) as usize],
         }
     }

@@ -11,15 +11,15 @@ pub(super) mod job;
 pub(super) mod resync;
 
 use crate::block::Content;
-use crate::buffer::joined;
+use crate::buffer::concat;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
-use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadAnswer};
+use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadResponse};
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
-use crate::replication::group::copy::job::Job;
+use crate::replication::group::copy::job::CopyJob;
 use crate::replication::group::read::bad_blocks;
-use crate::replication::group::{Ask, Group, Mask, Phase, Replica, Role, Slot};
+use crate::replication::group::{Group, GroupQuery, Phase, Replica, Role, Slot, SlotMask};
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -44,19 +44,19 @@ impl Group {
     /// members.
     pub(crate) fn catch_up(&mut self, cx: &mut Context) {
         if self.io.reads_wait {
-            self.ask_idle_reads(cx);
+            self.send_idle_reads(cx);
         }
-        self.go_on_flatten(cx);
-        let found = !self.finders(cx).is_empty();
+        self.advance_flatten(cx);
+        let found = !self.recovery_candidates(cx).is_empty();
         self.io.draining |= found;
-        self.go_on_early(cx);
+        self.advance_early(cx);
         match self.phase {
             Phase::Serving if self.io.draining && self.io.open_writes.is_empty() => return self.end_drain(cx),
             Phase::Serving if self.joining.is_empty() && self.is_caught_up() => {
                 return self.advance_stable(cx.holder.generation);
             }
             Phase::Serving => {}
-            Phase::Comparing(_) => self.go_on_reconcile(cx),
+            Phase::Comparing(_) => self.advance_reconcile(cx),
             Phase::Sealing | Phase::Waiting | Phase::Fenced => return,
         }
         // A read with no usable member can only proceed after a new comparison. Don't let throttled copies delay it.
@@ -67,7 +67,7 @@ impl Group {
             let replica = &self.replicas[target];
             let waits = match (self.phase.comparison(), replica.role) {
                 (None, _) => !self.phase.is_serving(),
-                (Some(_), Role::Joining) => self.level(cx).is_none(),
+                (Some(_), Role::Joining) => self.equal_minority(cx).is_none(),
                 (Some(comparison), _) => !comparison.participants().contains(target),
             };
             if !replica.joined || replica.behind || waits {
@@ -75,7 +75,7 @@ impl Group {
             }
             let in_sync = replica.role == Role::InSync;
             if replica.stale {
-                stalled |= !self.go_on_compare(cx, target) && in_sync;
+                stalled |= !self.advance_compare(cx, target) && in_sync;
             }
             if !(self.replicas[target].dirty.is_empty() || holds_back && in_sync) {
                 stalled |= !self.start_copies(cx, target) && in_sync;
@@ -85,7 +85,7 @@ impl Group {
         if stalled {
             self.drain_if_stalled(cx);
         }
-        self.watch(cx);
+        self.schedule_health_check(cx);
     }
 
     fn check_caught_up(&mut self, cx: &mut Context, target: Slot) {
@@ -101,11 +101,11 @@ impl Group {
         }
         replica.resync = false;
         replica.trust();
-        if std::mem::take(&mut replica.told_behind) {
+        if std::mem::take(&mut replica.behind_logged) {
             let group = self.index;
             let device = cx.members[replica.member].device;
             cx.notice(Notice::CaughtUp { group, device });
-            cx.look_at_views_soon();
+            cx.schedule_view_check();
         }
         self.advance_stable(cx.holder.generation);
     }
@@ -119,7 +119,7 @@ impl Group {
         }
         let mut wrapped = false;
         let mut found_source = false;
-        let useless = self.given_up(cx).or(Mask::one(target));
+        let useless = self.abandoned_members(cx).or(SlotMask::one(target));
         for _ in 0..SKIPS_MAX {
             let replica = &self.replicas[target];
             if !replica.takes_copy(&cx.limits) || replica.dirty.is_empty() || !self.may_copy(cx) {
@@ -128,7 +128,7 @@ impl Group {
             let replica = &mut self.replicas[target];
             let Some((layer, mut range)) = replica.next_run(cx.limits.copy_blocks) else {
                 replica.copy_from = (ChunkIndex(0), Layer(0), 0);
-                replica.surveyed = None;
+                replica.holes_scanned = None;
                 if wrapped {
                     break;
                 }
@@ -136,18 +136,18 @@ impl Group {
                 continue;
             };
             if range.count() > cx.limits.copy_blocks {
-                if replica.jobs.values().any(|job| job.is_survey) {
+                if replica.jobs.values().any(|job| job.is_hole_scan) {
                     return true;
                 }
                 if let Some(source) = self.fastest_source(cx, target, layer, range) {
-                    self.start_survey(cx, target, source, layer, range);
+                    self.start_hole_scan(cx, target, source, layer, range);
                     continue;
                 }
                 let start = BlockRange::new(range.chunk(), range.start(), cx.limits.copy_blocks);
                 range = start.expect("a part of the run");
             }
             self.replicas[target].copy_from = (range.chunk(), layer, range.end());
-            found_source |= !self.keepers(layer, range).minus(useless).is_empty();
+            found_source |= !self.eventual_holders(layer, range).minus(useless).is_empty();
             if let Some(source) = self.fastest_source(cx, target, layer, range) {
                 self.start_copy(cx, target, source, layer, range);
             }
@@ -158,16 +158,19 @@ impl Group {
     /// Chooses the best member to copy `range` from: one that has the blocks, preferring healthy and then fast ones.
     /// `None` if there is none.
     pub(crate) fn fastest_source(&self, cx: &Context, target: Slot, layer: Layer, range: BlockRange) -> Option<Slot> {
-        let silent = self.slots(|replica| replica.silent);
-        let sources = self.holders(layer, range).minus(Mask::one(target)).minus(silent);
+        let unresponsive = self.slots(|replica| replica.unresponsive);
+        let sources = self
+            .holders(layer, range)
+            .minus(SlotMask::one(target))
+            .minus(unresponsive);
         let must_fetch = cx.views.table.committed_cut(layer).is_some();
         sources.iter().min_by_key(|slot| {
             let is_cut = must_fetch
                 && cx
                     .members
-                    .is_cut((self.member_at(*slot), self.member_at(target)), cx.now);
+                    .is_pair_unreachable((self.member_at(*slot), self.member_at(target)), cx.now);
             let member = &cx.members[self.replicas[*slot].member];
-            let spoilt = self.replicas[*slot].spoilt;
+            let spoilt = self.replicas[*slot].corrupt_reads;
             (
                 self.is_refusing(cx, *slot),
                 is_cut,
@@ -184,7 +187,7 @@ impl Group {
         self.next_job += 1;
         let replica = &mut self.replicas[target];
         replica.dirty.take(layer, range);
-        replica.jobs.insert(job, Job::new(layer, range, source));
+        replica.jobs.insert(job, CopyJob::new(layer, range, source));
         if !self.start_fetch(cx, target, job) {
             self.read_for_copy(cx, target, job);
         }
@@ -201,12 +204,12 @@ impl Group {
             range: state.range,
             blocks: Blocks::Born(cx.views.number),
         });
-        let what = Ask::CopyRead { target, job };
-        self.send(cx, Mask::one(source), Class::Repair, read, what);
+        let what = GroupQuery::CopyRead { target, job };
+        self.send(cx, SlotMask::one(source), Class::Repair, read, what);
     }
 
     /// Handles the source's read response for a copy job: verifies the blocks and sends them to `target`.
-    pub(crate) fn copy_read(&mut self, cx: &mut Context, target: Slot, job: u64, answer: ReadAnswer) {
+    pub(crate) fn copy_read(&mut self, cx: &mut Context, target: Slot, job: u64, response: ReadResponse) {
         let volume = cx.settings.id;
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;
@@ -214,31 +217,31 @@ impl Group {
         let layer = state.layer;
         let range = state.range;
         let source = state.source;
-        if !self.replicas[target].joined || answer.blocks.len() != range.count() as usize {
+        if !self.replicas[target].joined || response.blocks.len() != range.count() as usize {
             return self.copy_lost(cx, target, job);
         }
-        for (block, state) in damage::blocks_of(range).zip(&answer.blocks) {
-            self.lost.saw(layer, block, state.version);
+        for (block, state) in damage::blocks_of(range).zip(&response.blocks) {
+            self.lost.observe_version(layer, block, state.version);
         }
-        let mut bad = bad_blocks(volume, range, &answer);
+        let mut bad = bad_blocks(volume, range, &response);
         // A lost block is deliberately copied as damaged (rule 37).
-        bad.retain(|i| answer.blocks[*i as usize].content != Content::Damaged || !self.is_lost(layer, range, *i));
+        bad.retain(|i| response.blocks[*i as usize].content != Content::Damaged || !self.is_lost(layer, range, *i));
         if !bad.is_empty() {
             // A bad checksum on a block that the source reports as good means corruption in transit (rule 39). Other
             // sources are tried first, then this one again.
             let (damaged, spoilt): (Vec<u32>, Vec<u32>) = bad
                 .into_iter()
-                .partition(|block| answer.blocks[*block as usize].content == Content::Damaged);
+                .partition(|block| response.blocks[*block as usize].content == Content::Damaged);
             let damaged = damaged
                 .into_iter()
-                .map(|block| (block, answer.blocks[block as usize].version));
+                .map(|block| (block, response.blocks[block as usize].version));
             self.source_is_damaged(cx, target, source, layer, range, damaged);
             let source = &mut self.replicas[source];
-            source.spoilt += u64::from(!spoilt.is_empty());
+            source.corrupt_reads += u64::from(!spoilt.is_empty());
             return self.copy_lost(cx, target, job);
         }
-        self.replicas[source].spoilt = 0;
-        self.found_by_copy(cx, target, job, &answer.blocks);
+        self.replicas[source].corrupt_reads = 0;
+        self.mark_readable_by_copy(cx, target, job, &response.blocks);
         // A member accepts snapshot blocks only from another member, never from the holder (rule T3).
         if let Some(mut fetch) = cx
             .views
@@ -246,7 +249,7 @@ impl Group {
             .committed_cut(layer)
             .and_then(|_| self.fetch_of(cx, target, job))
         {
-            fetch.expected = answer.blocks;
+            fetch.expected = response.blocks;
             return self.send_copy(cx, target, job, Message::Fetch(fetch));
         }
         let copy = Message::Copy(Copy {
@@ -255,8 +258,8 @@ impl Group {
             layer,
             range,
             source: self.copy_source(cx, target),
-            blocks: answer.blocks,
-            bytes: joined(answer.bytes),
+            blocks: response.blocks,
+            bytes: concat(response.bytes),
             table: cx.views.number,
         });
         self.send_copy(cx, target, job, copy);
@@ -291,17 +294,17 @@ impl Group {
             let others = self
                 .slots(|replica| replica.holds(layer, block))
                 .and(self.sources())
-                .minus(Mask::one(source));
-            let compared = self.phase.is_comparing() && others.minus(Mask::one(target)).is_empty();
+                .minus(SlotMask::one(source));
+            let compared = self.phase.is_comparing() && others.minus(SlotMask::one(target)).is_empty();
             if compared || last {
                 self.note_lost(cx, layer, block, version);
-                for other in self.writers().minus(Mask::one(source)).iter() {
-                    self.replicas[other].may_have_lost |= !compared;
+                for other in self.writers().minus(SlotMask::one(source)).iter() {
+                    self.replicas[other].may_hold_lost_blocks |= !compared;
                 }
             } else {
-                self.miss(source, layer, block);
+                self.mark_dirty(source, layer, block);
             }
-            self.tell_damage(cx, source, layer, block);
+            self.report_damage(cx, source, layer, block);
         }
     }
 
@@ -323,7 +326,7 @@ impl Group {
         for run in job.lacking(job.range) {
             replica.dirty.put_back(job.layer, run);
         }
-        replica.surveyed = None;
+        replica.holes_scanned = None;
         replica.copy_paused = Some(pause);
         self.arm_retry(cx);
     }
@@ -339,7 +342,7 @@ impl Group {
         }
         let can_end = self.can_end_drain(cx);
         if !can_end || self.may_be_repaired_soon(cx) {
-            cx.meta.is_wanted |= !can_end;
+            cx.meta.needs_refresh |= !can_end;
             return self.arm_retry(cx);
         }
         if self.phase.is_serving() && !self.io.draining {
@@ -352,14 +355,14 @@ impl Group {
 
     /// Returns true if a new comparison of the members could start once their copies have finished.
     fn may_drain(&self, cx: &Context) -> bool {
-        let there = self.in_sync.and(self.joined()).minus(self.given_up(cx));
+        let there = self.in_sync.and(self.joined()).minus(self.abandoned_members(cx));
         there.len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
             && !self.drain_waits_for(cx, |replica| replica.behind || replica.compare.is_some())
     }
 
     /// Returns true if a new comparison must wait for some in-sync member that satisfies `is_busy`.
     fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
-        let given_up = self.given_up(cx);
+        let given_up = self.abandoned_members(cx);
         self.in_sync.and(self.joined()).iter().any(|slot| {
             let replica = &self.replicas[slot];
             // A delayed resync copy could undo the comparison's repairs, so wait even for a member that was given up
@@ -371,7 +374,7 @@ impl Group {
     /// Returns true if a new comparison could complete: either all in-sync members are usable, or meta is reachable to
     /// eject the missing ones.
     fn can_end_drain(&self, cx: &Context) -> bool {
-        self.in_sync.and(self.joined()).minus(self.given_up(cx)) == self.in_sync || cx.is_meta_fresh()
+        self.in_sync.and(self.joined()).minus(self.abandoned_members(cx)) == self.in_sync || cx.is_meta_fresh()
     }
 
     /// Stops normal service and starts a new comparison, now that no write is unacknowledged. Waits for nothing else,
@@ -380,9 +383,9 @@ impl Group {
     fn end_drain(&mut self, cx: &mut Context) {
         self.queue_reads(cx);
         for slot in self.writers().iter() {
-            self.forgo_answers(slot);
+            self.stop_awaiting_writes(slot);
         }
-        (self.phase, self.io.draining, self.opening.enough_since) = (Phase::Waiting, false, None);
+        (self.phase, self.io.draining, self.startup.enough_since) = (Phase::Waiting, false, None);
         self.update_phase(cx);
     }
 }

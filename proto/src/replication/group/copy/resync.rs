@@ -6,11 +6,11 @@ use crate::block::{BlockState, Content, Cursor};
 use crate::ids::{ChunkIndex, Version};
 use crate::message::Collected;
 use crate::replication::attachment::context::Context;
-use crate::replication::group::listing::{Segment, Stream, is_ended, names_views, next_segment};
-use crate::replication::group::{Ask, Group, Replica, Role, Slot};
+use crate::replication::group::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
+use crate::replication::group::{Group, GroupQuery, Replica, Role, Slot};
 
 /// A running comparison of a member whose content is unknown with a complete member (the source).
-pub(crate) struct Compare {
+pub(crate) struct ResyncComparison {
     id: u64,
     source: Slot,
     /// Both members have the same versions up to this one, so they list only newer or damaged blocks (rule 72).
@@ -18,10 +18,10 @@ pub(crate) struct Compare {
     /// Last version assigned before the comparison started. Writes with higher versions started after it.
     cut: Version,
     /// The block lists of the source and of the target, in this order.
-    streams: [Stream; 2],
+    streams: [ListStream; 2],
 }
 
-impl Compare {
+impl ResyncComparison {
     /// Returns the slot of the complete member that the target is compared with.
     pub(crate) fn source(&self) -> Slot {
         self.source
@@ -31,20 +31,20 @@ impl Compare {
     /// equal in every view are still equal.
     pub(crate) fn repeat_chunk(&mut self, id: u64, chunk: ChunkIndex) {
         self.id = id;
-        self.streams = [Stream::from_chunk(chunk), Stream::from_chunk(chunk)];
+        self.streams = [ListStream::from_chunk(chunk), ListStream::from_chunk(chunk)];
     }
 }
 
 impl Group {
     /// Advances the comparison of `target` with a complete member. Returns false if there is no such member and none is
     /// expected.
-    pub(super) fn go_on_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
-        let refusing = self.slots(|replica| replica.health.refuses.is_some());
-        let silent = self.slots(|replica| replica.silent);
-        let given_up = self.given_up(cx);
+    pub(super) fn advance_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
+        let refusing = self.slots(|replica| replica.health.refusals.is_some());
+        let unresponsive = self.slots(|replica| replica.unresponsive);
+        let given_up = self.abandoned_members(cx);
         let usable = |replica: &Replica| replica.joined && replica.is_complete() && !replica.behind;
         let complete = self.slots(usable).and(self.readable()).and(self.sources());
-        let sources = complete.minus(silent);
+        let sources = complete.minus(unresponsive);
         self.replicas[target]
             .compare
             .take_if(|compare| !sources.contains(compare.source));
@@ -65,8 +65,8 @@ impl Group {
             self.note_difference(cx, target, &compare, &segment);
         }
         for (slot, stream) in [compare.source, target].into_iter().zip(&mut compare.streams) {
-            if let Some(from) = stream.ask() {
-                let what = Ask::Compare { target, id: compare.id };
+            if let Some(from) = stream.next_request() {
+                let what = GroupQuery::Compare { target, id: compare.id };
                 self.collect(cx, slot, (from, Cursor::END), compare.above, what);
             }
         }
@@ -90,12 +90,12 @@ impl Group {
             }
         }
         let chunk = self.replicas[target].compared;
-        self.replicas[target].compare = Some(Compare {
+        self.replicas[target].compare = Some(ResyncComparison {
             id,
             source,
             above: self.shared_until(cx, target),
             cut: self.last_version(cx),
-            streams: [Stream::from_chunk(chunk), Stream::from_chunk(chunk)],
+            streams: [ListStream::from_chunk(chunk), ListStream::from_chunk(chunk)],
         });
     }
 
@@ -106,9 +106,9 @@ impl Group {
         let is_rewritten = cx.flattens()
             || replica.stable.generation() <= cx.views.lineage.views.rewritten
             || self.config.origin.loss_accepted;
-        let is_trusted = replica.role == Role::Joining && !replica.has_forgotten;
+        let is_trusted = replica.role == Role::Joining && !replica.has_lost_commits;
         match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
-            _ if cx.limits.whole_rejoin() => Version::ZERO,
+            _ if cx.limits.full_rejoin() => Version::ZERO,
             true if replica.stable.generation() == cx.holder.generation => replica.stable,
             // Disks that lied about flushes may have lost writes above their own watermarks before this holder could
             // notice.
@@ -118,7 +118,7 @@ impl Group {
     }
 
     /// Marks a segment of blocks as dirty on `target` if it differs from the source there.
-    fn note_difference(&mut self, cx: &mut Context, target: Slot, compare: &Compare, segment: &Segment) {
+    fn note_difference(&mut self, cx: &mut Context, target: Slot, compare: &ResyncComparison, segment: &Segment) {
         let layer = segment.layer;
         let range = segment.range;
         let source = segment.states[0];
@@ -127,7 +127,7 @@ impl Group {
             // The source listed the block only because it is damaged there. The target has that version.
             own.version = source.version;
         }
-        self.lost.saw(layer, range, source.version);
+        self.lost.observe_version(layer, range, source.version);
         let is_lost = self.lost.intersects(layer, range);
         let is_settled = self.is_base_final();
         let replica = &mut self.replicas[target];
@@ -136,7 +136,7 @@ impl Group {
             if own.version < source.version {
                 replica.dirty.insert(layer, range);
             } else if own.version > source.version || own.content != Content::Damaged {
-                replica.may_have_lost = true;
+                replica.may_hold_lost_blocks = true;
             }
             return;
         }
@@ -154,13 +154,13 @@ impl Group {
             for block in blocks_of(range).filter(|block| !self.lost.intersects(layer, *block)) {
                 replica.dirty.insert(layer, block);
             }
-            replica.may_have_lost = true;
+            replica.may_hold_lost_blocks = true;
         } else if is_higher && !is_settled {
             replica.higher = true;
         } else if lacks || is_higher || own.content == Content::Damaged {
             replica.dirty.insert(layer, range);
             if own.content == Content::Damaged {
-                self.tell_damages(cx, target, &[(layer, range)]);
+                self.report_damaged_range(cx, target, &[(layer, range)]);
             }
         }
     }
@@ -172,9 +172,9 @@ impl Group {
             return;
         };
         let stream = usize::from(slot != compare.source);
-        if !names_views(&page, &cx.views.table) || !compare.streams[stream].take(page) {
+        if !has_only_known_views(&page, &cx.views.table) || !compare.streams[stream].take(page) {
             let m = self.replicas[slot].member;
-            cx.refused(m, "it listed its blocks out of order, or in unknown views".to_string());
+            cx.log_refusal(m, "it listed its blocks out of order, or in unknown views".to_string());
             return self.compare_lost(cx, target, id);
         }
         self.touch(cx);

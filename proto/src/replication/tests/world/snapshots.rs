@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::layout::Layout;
-use crate::tasks::{Reply, Step, Task, TaskAnswer};
+use crate::tasks::{Reply, Step, Task, TaskResponse};
 use crate::units::ByteSize;
 
 /// The value of the first blocks of each chunk of an origin. All others are zeroes.
@@ -12,7 +12,7 @@ const ORIGIN_DATA_BLOCKS: u32 = 4;
 /// What the leader remembers.
 #[derive(Default)]
 pub(in crate::replication::tests) struct Leader {
-    pub(in crate::replication::tests) answers: Vec<TaskAnswer>,
+    pub(in crate::replication::tests) answers: Vec<TaskResponse>,
     /// The step at which the last number was given out.
     asked_at: u64,
     /// For each snapshot, the steps between which it was taken.
@@ -78,7 +78,7 @@ impl World {
     }
 
     pub(in crate::replication::tests) fn is_told(&self) -> bool {
-        self.holders.last().unwrap().coordinator.told() == Some(self.meta.lineage.views.table.revision())
+        self.holders.last().unwrap().coordinator.applied_revision() == Some(self.meta.lineage.views.table.revision())
     }
 
     /// One step of the leader in a run under faults.

@@ -11,7 +11,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::api::{StoreError, Ticket};
 use crate::store::background::compaction::{
-    Compaction, Job, Move, MovedBlock, extents, is_fragmented, is_widely_shared,
+    Compaction, Job, MovedBlock, PendingMove, extents, is_fragmented, is_widely_shared,
 };
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
@@ -51,11 +51,11 @@ impl Compaction {
         let blocks = unchanged(&cx.index, at, states, bytes);
         let (count, before) = extents(blocks.iter().map(|(_, was, _)| was.place()));
         let runs = match is_fragmented(count, before) && !at.pages().any(|page| is_widely_shared(&cx.index, page)) {
-            true => self.take_long_runs(cx, checkpoints, (count, before), &mut job.result),
+            true => self.allocate_long_runs(cx, checkpoints, (count, before), &mut job.result),
             false => Vec::new(),
         };
         if runs.is_empty() {
-            return job.answer(cx, None);
+            return job.respond(cx, None);
         }
         job.result.extents_before = before;
         job.result.extents_after = runs.len() as u32;
@@ -63,11 +63,15 @@ impl Compaction {
         let mut writes = WriteList::default();
         let blocks = blocks.into_iter().zip(places).map(|((block, was, content), to)| {
             writes.push(to, content);
-            MovedBlock { block, was, to }
+            MovedBlock {
+                block,
+                old_entry: was,
+                to,
+            }
         });
         let blocks = blocks.collect();
-        job.write(cx, Move { at, blocks }, writes);
-        self.keep(job);
+        job.write(cx, PendingMove { at, blocks }, writes);
+        self.insert_job(job);
     }
 }
 

@@ -26,26 +26,26 @@ use regions::{Demand, Phase};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::background::scrub::DamagedBlock;
-use crate::store::background::window::{Found, Step, Walk, Walked, Walker, Window};
+use crate::store::background::window::{Walk, WalkEnd, WalkItem, Walker, Window, WindowProgress};
 use crate::store::commit::checkpoint::Checkpoints;
-use crate::store::commit::plan::{Building, Draft, pages_for};
+use crate::store::commit::plan::{BatchBuilder, Draft, pages_for};
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
-use crate::store::format::record::{Extent, Moved, Record, Target, body_capacity};
+use crate::store::format::record::{BlockMove, Extent, Record, Target, body_capacity};
 use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::index::Index;
 use crate::store::index::chunk::PageKey;
-use crate::store::index::load::For;
+use crate::store::index::load::RequestKind;
 use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX};
 use crate::store::space::SpaceMap;
-use crate::store::space::allocator::Runs;
+use crate::store::space::allocator::RunKind;
 
 /// State of compaction: the requests in progress and the current phase.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
     /// The request that is scanning the index, if any. Only one may do so at a time.
-    walking: Option<Job>,
+    scanning: Option<Job>,
     /// `CompactRead` requests in progress, which move data that a read has already returned. At most
     /// `COMPACT_READS_MAX`.
     from_reads: Vec<Job>,
@@ -62,13 +62,13 @@ struct Job {
     walk: Walk,
     /// Whether the job moves data already returned by a read, instead of scanning the index.
     is_from_read: bool,
-    result: Outcome,
+    result: CompactionStats,
     stage: Stage,
 }
 
 /// Results that a compaction request has accumulated for its response.
 #[derive(Debug, Default)]
-struct Outcome {
+struct CompactionStats {
     moved: u32,
     extents_before: u32,
     extents_after: u32,
@@ -87,16 +87,16 @@ enum Stage {
     /// Reading the window's index page, then its data. The queue holds the device blocks allocated as the destination.
     Reading(Box<Window>, VecDeque<u64>),
     /// Writing the data to its new location. The number counts the writes still in flight.
-    Writing(Move, usize),
+    Writing(PendingMove, usize),
     /// Waiting for a batch with capacity for the move records. The number counts the batches missed so far.
-    Waiting(Move, u32),
+    Waiting(PendingMove, u32),
     /// The batch with the move records is in flight.
     Committing,
 }
 
 /// Blocks that are being copied to new device locations, while the index still points to the old ones.
 #[derive(Debug)]
-struct Move {
+struct PendingMove {
     /// Group, view and block range that contain all of `blocks`.
     at: Target,
     blocks: Vec<MovedBlock>,
@@ -106,7 +106,7 @@ struct Move {
 struct MovedBlock {
     block: u32,
     /// Index entry of the block at the time it was read.
-    was: Entry,
+    old_entry: Entry,
     to: u64,
 }
 
@@ -116,12 +116,12 @@ impl Job {
             ticket,
             walk: Walk::new(Walker::Compaction, from),
             is_from_read,
-            result: Outcome::default(),
+            result: CompactionStats::default(),
             stage: Stage::Idle,
         }
     }
 
-    fn answer(self, cx: &mut Context, next: Option<ScrubCursor>) {
+    fn respond(self, cx: &mut Context, next: Option<ScrubCursor>) {
         let result = self.result;
         let reply = StoreReply::Compacted {
             windows: self.walk.windows() as u32,
@@ -136,7 +136,7 @@ impl Job {
     }
 
     /// Issues the writes that copy the blocks to their new locations.
-    fn write(&mut self, cx: &mut Context, moved: Move, writes: WriteList) {
+    fn write(&mut self, cx: &mut Context, moved: PendingMove, writes: WriteList) {
         let writes = writes.into_writes();
         cx.space.note_writes(&writes);
         self.stage = Stage::Writing(moved, writes.len());
@@ -146,17 +146,17 @@ impl Job {
     }
 }
 
-impl Move {
+impl PendingMove {
     /// Builds one move record for each run of consecutive blocks.
     fn records(&self) -> Vec<Record> {
         let follows = |a: &MovedBlock, b: &MovedBlock| a.block + 1 == b.block;
         let runs = self.blocks.chunk_by(follows).map(|run| {
             let chunk = self.at.range.chunk();
             let range = BlockRange::new(chunk, run[0].block, run.len() as u32).expect("blocks of a chunk");
-            let moves = run.iter().map(|moved| Moved {
-                from: moved.was.data_place().expect("only data is moved"),
+            let moves = run.iter().map(|moved| BlockMove {
+                from: moved.old_entry.data_place().expect("only data is moved"),
                 to: moved.to,
-                checksum: Checksum(moved.was.checksum),
+                checksum: Checksum(moved.old_entry.checksum),
             });
             Record::Move {
                 at: Target { range, ..self.at },
@@ -176,7 +176,7 @@ impl Move {
         for block in blocks {
             let now = cx.index.entry(key, block.block);
             let is_data = now.is_some_and(|now| now.data_place().is_some());
-            if now == Some(block.was) || (unchecked && is_data) {
+            if now == Some(block.old_entry) || (unchecked && is_data) {
                 self.blocks.push(block);
             } else {
                 cx.space.allocator.release(block.to);
@@ -196,7 +196,7 @@ impl Compaction {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(ticket, StoreError::Poisoned(error));
         }
-        if self.walking.is_some() {
+        if self.scanning.is_some() {
             return cx.io.fail(ticket, StoreError::Busy);
         }
         let from = self.begin_phase(from);
@@ -204,25 +204,25 @@ impl Compaction {
     }
 
     /// Whether a `Compact` request starting at `from` begins a new defragmentation scan of the index.
-    pub(crate) fn begins_round(&self, from: ScrubCursor) -> bool {
+    pub(crate) fn starts_new_scan(&self, from: ScrubCursor) -> bool {
         from == ScrubCursor::START && matches!(self.phase, Phase::Compact)
     }
 
     /// Removes and returns the jobs whose stage satisfies `which`.
-    fn take(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
-        if self.walking.is_none() && self.from_reads.is_empty() {
+    fn take_jobs(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
+        if self.scanning.is_none() && self.from_reads.is_empty() {
             return Vec::new();
         }
         let is_there = |job: &mut Job| which(&job.stage);
-        let walking = self.walking.take_if(is_there).into_iter();
+        let walking = self.scanning.take_if(is_there).into_iter();
         walking.chain(self.from_reads.extract_if(.., is_there)).collect()
     }
 
-    fn keep(&mut self, job: Job) {
+    fn insert_job(&mut self, job: Job) {
         if job.is_from_read {
             self.from_reads.push(job);
         } else {
-            self.walking = Some(job);
+            self.scanning = Some(job);
         }
     }
 
@@ -230,35 +230,35 @@ impl Compaction {
     /// response immediately.
     fn advance(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job) {
         if job.is_from_read {
-            return job.answer(cx, None);
+            return job.respond(cx, None);
         }
         match self.phase {
             Phase::Compact | Phase::ClearRegions(_) => {}
-            Phase::ChooseRegions(_) => return self.choose_regions(cx, checkpoints, job),
+            Phase::SelectRegions(_) => return self.select_regions(cx, checkpoints, job),
             Phase::AwaitCheckpoints(_) => return self.await_checkpoints(cx, checkpoints, job),
         }
         while job.result.moved == 0 && !job.result.is_full {
             match job.walk.next(cx) {
-                Found::Over(Walked::All) => return self.phase_over(cx, checkpoints, job),
-                Found::Over(Walked::Enough) => break,
-                Found::Loading => job.stage = Stage::Leaf,
+                WalkItem::End(WalkEnd::Complete) => return self.finish_phase(cx, checkpoints, job),
+                WalkItem::End(WalkEnd::LimitReached) => break,
+                WalkItem::Loading => job.stage = Stage::Leaf,
                 // Reporting lost parts of the index is left to the scrub.
-                Found::LostLeaf(..) | Found::LostPage(_) => {}
-                Found::Window(window) if window.has_index() => self.consider(cx, checkpoints, &mut job, window),
-                Found::Window(window) => job.stage = Stage::Reading(window, VecDeque::new()),
+                WalkItem::LostLeaf(..) | WalkItem::LostPage(_) => {}
+                WalkItem::Window(window) if window.has_index() => self.plan_window(cx, checkpoints, &mut job, window),
+                WalkItem::Window(window) => job.stage = Stage::Reading(window, VecDeque::new()),
             }
             if !matches!(job.stage, Stage::Idle) {
-                self.walking = Some(job);
+                self.scanning = Some(job);
                 return;
             }
         }
         let next = self.pause_phase(job.walk.cursor);
-        job.answer(cx, Some(next));
+        job.respond(cx, Some(next));
     }
 
     /// Resumes the scanning job if its stage satisfies `waited`.
     fn resume(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, waited: impl Fn(&Stage) -> bool) {
-        if let Some(mut job) = self.walking.take_if(|job| waited(&job.stage)) {
+        if let Some(mut job) = self.scanning.take_if(|job| waited(&job.stage)) {
             job.stage = Stage::Idle;
             self.advance(cx, checkpoints, job);
         }
@@ -282,32 +282,32 @@ impl Compaction {
         piece: u64,
         result: Result<Bytes, DiskError>,
     ) {
-        let mut job = self.walking.take().expect("a move is under way");
+        let mut job = self.scanning.take().expect("a move is under way");
         let Stage::Reading(mut window, places) = std::mem::replace(&mut job.stage, Stage::Idle) else {
             panic!("nothing of {job:?} is being read")
         };
         match window.read_done(cx, piece, result) {
-            Step::Working => job.stage = Stage::Reading(window, places),
-            Step::Indexed => self.consider(cx, checkpoints, &mut job, window),
-            Step::Done => return self.write_moved(cx, checkpoints, job, (*window, places)),
+            WindowProgress::Pending => job.stage = Stage::Reading(window, places),
+            WindowProgress::IndexLoaded => self.plan_window(cx, checkpoints, &mut job, window),
+            WindowProgress::Done => return self.write_moved(cx, checkpoints, job, (*window, places)),
             // Reporting a damaged index page is left to the scrub.
-            Step::IndexDamaged(..) => window.close(cx),
+            WindowProgress::IndexDamaged(..) => window.close(cx),
         }
         match job.stage {
             Stage::Idle => self.advance(cx, checkpoints, job),
-            _ => self.walking = Some(job),
+            _ => self.scanning = Some(job),
         }
     }
 
     /// Decides which blocks of `window` to move, now that its index page is loaded, and starts reading them. Closes the
     /// window if there are none.
-    fn consider(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
+    fn plan_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
         let clears = matches!(self.phase, Phase::ClearRegions(_));
         let stays = cx.io.failed().is_some() || is_widely_shared(&cx.index, window.key.in_layer(window.view));
         let runs = match (stays, clears) {
             (true, _) => Vec::new(),
-            (false, true) => self.take_holes(cx, checkpoints, &window, &mut job.result),
-            (false, false) => self.take_for_window(cx, checkpoints, &window, &mut job.result),
+            (false, true) => self.allocate_holes(cx, checkpoints, &window, &mut job.result),
+            (false, false) => self.allocate_for_window(cx, checkpoints, &window, &mut job.result),
         };
         if runs.is_empty() {
             return window.close(cx);
@@ -315,24 +315,24 @@ impl Compaction {
         let places = runs.into_iter().flat_map(|run| run.places()).collect();
         window.keep_intact();
         let step = window.read(cx, |space, place| !clears || space.allocator.is_closed(place));
-        assert_eq!(step, Step::Working, "what is to be moved is to be read");
+        assert_eq!(step, WindowProgress::Pending, "what is to be moved is to be read");
         job.stage = Stage::Reading(window, places);
     }
 
     /// Allocates a few long runs for all data of `window`, if that clearly reduces its fragmentation. Otherwise returns
     /// no runs.
-    fn take_for_window(
+    fn allocate_for_window(
         &mut self,
         cx: &mut Context,
         checkpoints: &Checkpoints,
         window: &Window,
-        result: &mut Outcome,
+        result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let (blocks, before) = extents(window.entries().iter().filter_map(Entry::data_place));
         if !is_fragmented(blocks, before) {
             return Vec::new();
         }
-        let runs = self.take_long_runs(cx, checkpoints, (blocks, before), result);
+        let runs = self.allocate_long_runs(cx, checkpoints, (blocks, before), result);
         if runs.is_empty() && !result.is_full {
             self.demand.note_stuck(blocks);
         } else if !runs.is_empty() {
@@ -344,19 +344,19 @@ impl Compaction {
 
     /// Allocates a few long runs for `blocks` blocks that currently occupy `before` extents. Returns no runs unless
     /// this at least halves the number of extents and leaves enough free space.
-    fn take_long_runs(
+    fn allocate_long_runs(
         &mut self,
         cx: &mut Context,
         checkpoints: &Checkpoints,
         (blocks, before): (u32, u32),
-        result: &mut Outcome,
+        result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let enough = reserve(cx, checkpoints) + u64::from(blocks);
         if cx.space.free() < enough || cx.space.allocator.free() < u64::from(blocks) {
             result.is_full = true;
             return Vec::new();
         }
-        take_runs(&mut cx.space, blocks, MOVE_RUNS_MAX.min(before / 2))
+        allocate_runs(&mut cx.space, blocks, MOVE_RUNS_MAX.min(before / 2))
     }
 
     /// Writes the undamaged blocks of the window to their new locations, once all of its data has been read.
@@ -367,11 +367,11 @@ impl Compaction {
         mut job: Job,
         (mut window, mut places): (Window, VecDeque<u64>),
     ) {
-        job.result.damaged.extend(window.note_found(cx));
+        job.result.damaged.extend(window.record_damage(cx));
         let first = window.range().start();
         let mut writes = WriteList::default();
         let key = window.key.chunk;
-        let mut moved = Move {
+        let mut moved = PendingMove {
             at: Target {
                 group: key.group,
                 layer: window.view,
@@ -383,7 +383,7 @@ impl Compaction {
             let to = places.pop_front().expect("a place was taken for each block");
             moved.blocks.push(MovedBlock {
                 block: first + u32::from(slot),
-                was: window.entry(slot),
+                old_entry: window.entry(slot),
                 to,
             });
             writes.push(to, bytes);
@@ -391,14 +391,14 @@ impl Compaction {
         window.close(cx);
         places.into_iter().for_each(|place| cx.space.allocator.release(place));
         if moved.blocks.is_empty() || cx.io.failed().is_some() {
-            return self.give_up(cx, checkpoints, job, moved);
+            return self.abort_move(cx, checkpoints, job, moved);
         }
         job.write(cx, moved, writes);
-        self.keep(job);
+        self.insert_job(job);
     }
 
     pub(crate) fn write_done(&mut self, ticket: Ticket) {
-        let mut all = self.walking.iter_mut().chain(&mut self.from_reads);
+        let mut all = self.scanning.iter_mut().chain(&mut self.from_reads);
         let job = all.find(|job| job.ticket == ticket).expect("a move is under way");
         job.stage = match std::mem::replace(&mut job.stage, Stage::Idle) {
             Stage::Writing(moved, 1) => Stage::Waiting(moved, 0),
@@ -408,30 +408,35 @@ impl Compaction {
     }
 
     /// Adds the records of waiting moves to the batch being built, if they fit.
-    pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
-        for job in self.take(|stage| matches!(stage, Stage::Waiting(..))) {
+    pub(crate) fn add_to_batch(
+        &mut self,
+        cx: &mut Context,
+        checkpoints: &mut Checkpoints,
+        building: &mut BatchBuilder,
+    ) {
+        for job in self.take_jobs(|stage| matches!(stage, Stage::Waiting(..))) {
             self.add_job(cx, checkpoints, building, job);
         }
     }
 
-    fn add_job(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building, mut job: Job) {
+    fn add_job(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut BatchBuilder, mut job: Job) {
         let Stage::Waiting(mut moved, batches) = std::mem::replace(&mut job.stage, Stage::Idle) else {
             unreachable!("it was looked at")
         };
         job.stage = match moved.add_to_batch(cx, checkpoints, building) {
-            Added::Yes => {
+            AddResult::Added => {
                 job.result.moved += moved.blocks.len() as u32;
                 Stage::Committing
             }
-            Added::Later if batches < MOVE_BATCHES_MAX => Stage::Waiting(moved, batches + 1),
-            Added::Later | Added::Never => return self.give_up(cx, checkpoints, job, moved),
+            AddResult::Retry if batches < MOVE_BATCHES_MAX => Stage::Waiting(moved, batches + 1),
+            AddResult::Retry | AddResult::Abort => return self.abort_move(cx, checkpoints, job, moved),
         };
-        self.keep(job);
+        self.insert_job(job);
     }
 
     /// Completes the moves whose records were in the batch that has just become durable.
     pub(crate) fn batch_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
-        for mut job in self.take(|stage| matches!(stage, Stage::Committing)) {
+        for mut job in self.take_jobs(|stage| matches!(stage, Stage::Committing)) {
             job.stage = Stage::Idle;
             cx.io.counters.blocks_moved += u64::from(job.result.moved);
             if !job.is_from_read {
@@ -443,7 +448,7 @@ impl Compaction {
 
     /// Abandons the move of the current window, frees its destination blocks, and continues the request with the next
     /// window.
-    fn give_up(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job, moved: Move) {
+    fn abort_move(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job, moved: PendingMove) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(job.ticket, StoreError::Poisoned(error));
         }
@@ -458,48 +463,50 @@ impl Compaction {
     /// Fails the jobs in progress after a device write error has stopped the store. A job that is reading is left to
     /// finish by itself.
     pub(crate) fn stop(&mut self, cx: &mut Context, error: DiskError) {
-        for job in self.take(|stage| !matches!(stage, Stage::Reading(..))) {
+        for job in self.take_jobs(|stage| !matches!(stage, Stage::Reading(..))) {
             cx.io.fail(job.ticket, StoreError::Poisoned(error));
         }
     }
 
     /// Panics if a destination block allocated for a move is free or already holds data.
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
-        let all = self.walking.iter().chain(&self.from_reads);
+        let all = self.scanning.iter().chain(&self.from_reads);
         let places = all.flat_map(|job| match &job.stage {
             Stage::Reading(_, places) => places.iter().copied().collect(),
             Stage::Writing(moved, _) | Stage::Waiting(moved, _) => moved.blocks.iter().map(|b| b.to).collect(),
             Stage::Idle | Stage::Leaf | Stage::Checkpoint | Stage::Committing => Vec::new(),
         });
         for place in places {
-            assert!(space.allocator.is_taken(place), "block {place} of a move is free");
+            assert!(space.allocator.is_allocated(place), "block {place} of a move is free");
             assert!(!space.is_marked(place), "block {place} of a move holds data");
         }
     }
 }
 
 /// Result of trying to add the records of a move to a batch.
-enum Added {
-    Yes,
+enum AddResult {
+    Added,
     /// Retry with a later batch.
-    Later,
+    Retry,
     /// The move must be abandoned.
-    Never,
+    Abort,
 }
 
-impl Move {
-    fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building) -> Added {
+impl PendingMove {
+    fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &Checkpoints, building: &mut BatchBuilder) -> AddResult {
         let at = self.at;
         let key = self.at.key();
         if cx.index.check_view(key).is_err() || at.pages().any(|page| is_widely_shared(&cx.index, page)) {
-            return Added::Never;
+            return AddResult::Abort;
         }
-        if building.touches(&at) {
-            return Added::Later;
+        if building.conflicts_with(&at) {
+            return AddResult::Retry;
         }
         let needs = cx.index.needs_to_change(&at, false);
-        if let Err(missing) = cx.index.has_all(&needs) {
-            return cx.fetch(missing, For::Write).map_or(Added::Never, |()| Added::Later);
+        if let Err(missing) = cx.index.check_resident(&needs) {
+            return cx
+                .fetch(missing, RequestKind::Write)
+                .map_or(AddResult::Abort, |()| AddResult::Retry);
         }
         self.drop_changed(cx);
         let records = self.records();
@@ -508,11 +515,11 @@ impl Move {
         let dirty = (needs.pages.len() + needs.leaves.len()) as u64;
         let reserve = checkpoints.reserve(&cx.index, &cx.space);
         let needed = reserve + building.pages + dirty + u64::from(building.blocks) + pages;
-        if self.blocks.is_empty() || cx.space.free() < needed || checkpoints.is_late(cx) {
-            return Added::Never;
+        if self.blocks.is_empty() || cx.space.free() < needed || checkpoints.needs_backpressure(cx) {
+            return AddResult::Abort;
         }
         if building.bytes_max + bytes > body_capacity(cx.limits.batch_record_pages_max) {
-            return Added::Later;
+            return AddResult::Retry;
         }
         building.bytes_max += bytes;
         building.pages += dirty;
@@ -520,7 +527,7 @@ impl Move {
         // If another move of the same blocks is waiting, it must go into a later batch: only the first finds the blocks
         // at their old locations.
         building.add_range(&at);
-        Added::Yes
+        AddResult::Added
     }
 }
 
@@ -536,14 +543,14 @@ fn reserve(cx: &Context, checkpoints: &Checkpoints) -> u64 {
 }
 
 /// Allocates exactly `blocks` blocks in at most `runs_max` runs. Returns no runs if that is not possible.
-fn take_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
-    if !space.want_at_hand(blocks.into()) {
+fn allocate_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
+    if !space.request_available(blocks.into()) {
         return Vec::new();
     }
     let mut runs: Vec<Extent> = Vec::with_capacity(1);
     let mut left = blocks;
     while left > 0 && (runs.len() as u32) < runs_max {
-        let Some(run) = space.allocator.take_open_run(left, Runs::Any) else {
+        let Some(run) = space.allocator.allocate_open_run(left, RunKind::Any) else {
             break;
         };
         left -= run.count;

@@ -15,7 +15,7 @@
 //! harm.
 
 use crate::store::api::Ticket;
-use crate::store::background::compaction::{Compaction, Job, Outcome, Stage, reserve};
+use crate::store::background::compaction::{Compaction, CompactionStats, Job, Stage, reserve};
 use crate::store::background::window::Window;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
@@ -32,7 +32,7 @@ pub(super) enum Phase {
     /// Moving the data of fragmented index pages into long runs.
     #[default]
     Compact,
-    ChooseRegions(Survey),
+    SelectRegions(RegionSelector),
     /// Moving data out of the regions closed to the allocator. The index scan continues at this cursor.
     ClearRegions(ScrubCursor),
     /// Waiting until the number of checkpoints since the store was opened reaches this value.
@@ -47,18 +47,18 @@ pub(super) struct Demand {
     stuck: u64,
     /// Cost of the region clearing that preceded the current scan. `None` if there has been none since clearing was
     /// last found not worthwhile.
-    last: Option<Cleared>,
+    last: Option<ClearingCost>,
     /// Value of the `blocks_written` counter when clearing regions was found not worthwhile.
-    given_up_at: Option<u64>,
+    abandoned_at: Option<u64>,
     /// Number of blocks moved out of regions so far. `Some` only while regions are being cleared for large writes.
     for_writes: Option<u64>,
     /// Backoff after an unprofitable round: no regions are cleared for large writes until the `blocks_written` counter
     /// reaches this value.
-    rests_until: u64,
+    backoff_until: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Cleared {
+struct ClearingCost {
     /// Number of blocks moved out of the cleared regions.
     moved: u64,
     /// Value of `Demand::stuck` before the regions were cleared.
@@ -73,7 +73,7 @@ impl Demand {
 
     /// Whether the last region clearing was worthwhile: at least one block was defragmented for every four that were
     /// moved.
-    fn has_paid(&self) -> bool {
+    fn was_worthwhile(&self) -> bool {
         self.last
             .is_none_or(|last| last.stuck_before.saturating_sub(self.stuck) * 4 >= last.moved.max(1))
     }
@@ -81,19 +81,19 @@ impl Demand {
     /// Whether to clear regions now. Requires blocks that lack long free runs, and that the last clearing was
     /// worthwhile or much has been written since. `written` is the `blocks_written` counter.
     fn wants_regions(&mut self, written: u64) -> bool {
-        if !self.has_paid() {
-            self.given_up_at = Some(written);
+        if !self.was_worthwhile() {
+            self.abandoned_at = Some(written);
         }
         let stuck = self.stuck;
-        if self.given_up_at.is_some_and(|at| written - at >= stuck.max(1)) {
-            self.given_up_at = None;
+        if self.abandoned_at.is_some_and(|at| written - at >= stuck.max(1)) {
+            self.abandoned_at = None;
         }
         self.last = None;
-        stuck > 0 && self.given_up_at.is_none()
+        stuck > 0 && self.abandoned_at.is_none()
     }
 
-    fn give_up(&mut self, written: u64) {
-        self.given_up_at = Some(written);
+    fn abandon(&mut self, written: u64) {
+        self.abandoned_at = Some(written);
         self.last = None;
     }
 }
@@ -101,19 +101,19 @@ impl Demand {
 /// Incremental selection of the regions to clear. A first pass builds a histogram of free blocks per region, and a
 /// second pass closes the emptiest regions to the allocator.
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(super) struct RegionSelector {
     /// Number of blocks needed in long free runs.
     need: u64,
     /// Next region to examine.
     next: Region,
     /// Histogram: element `n` is the number of regions with `n` free blocks.
     by_free: Vec<u32>,
-    choice: Option<Choice>,
+    threshold: Option<RegionThreshold>,
 }
 
 /// Threshold that selects the regions to close to the allocator.
 #[derive(Clone, Copy, Debug)]
-struct Choice {
+struct RegionThreshold {
     /// Regions with more free blocks than this are selected.
     free: u32,
     /// Number of regions with exactly `free` free blocks that may still be selected.
@@ -122,20 +122,20 @@ struct Choice {
     left: u64,
 }
 
-impl Survey {
-    fn new(need: u64, region_blocks: u32) -> Survey {
-        Survey {
+impl RegionSelector {
+    fn new(need: u64, region_blocks: u32) -> RegionSelector {
+        RegionSelector {
             need,
             next: Region(0),
             by_free: vec![0; region_blocks as usize + 1],
-            choice: None,
+            threshold: None,
         }
     }
 
     /// Computes the threshold that selects the emptiest regions, at most `regions_max` of them.
-    fn choose(&self, regions_max: u64) -> Choice {
+    fn choose(&self, regions_max: u64) -> RegionThreshold {
         let least = (self.by_free.len() as u32 - 1).div_ceil(CLEAR_FREE_PART).max(1);
-        let mut choice = Choice {
+        let mut choice = RegionThreshold {
             free: self.by_free.len() as u32 - 1,
             equal: 0,
             left: regions_max,
@@ -154,8 +154,8 @@ impl Survey {
     }
 }
 
-impl Choice {
-    fn has(&mut self, free: u32) -> bool {
+impl RegionThreshold {
+    fn select(&mut self, free: u32) -> bool {
         if self.left == 0 || free < self.free || (free == self.free && self.equal == 0) {
             return false;
         }
@@ -169,21 +169,21 @@ impl Compaction {
     /// Whether regions are being cleared, or should be, to create long free runs for large writes.
     pub(crate) fn wants_clearing(&self, cx: &Context) -> bool {
         let long = cx.space.allocator.long_blocks();
-        let spared = cx.space.allocator.spared_max();
+        let spared = cx.space.allocator.long_reserve();
         let is_low = long < spared / 2 && spared >= u64::from(cx.limits.region_blocks);
-        let has_rested = cx.io.counters.blocks_written >= self.demand.rests_until;
+        let has_rested = cx.io.counters.blocks_written >= self.demand.backoff_until;
         cx.io.failed().is_none() && (self.demand.for_writes.is_some() || (is_low && has_rested))
     }
 
     /// Handles a `ClearRegions` request: continues any region clearing in progress, or starts one for large writes.
     pub(crate) fn submit_clearing(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, ticket: Ticket) {
-        if matches!(self.phase, Phase::Compact) && self.walking.is_none() {
+        if matches!(self.phase, Phase::Compact) && self.scanning.is_none() {
             cx.space.allocator.refresh();
             if !self.wants_clearing(cx) {
-                return Job::new(ticket, ScrubCursor::START, false).answer(cx, None);
+                return Job::new(ticket, ScrubCursor::START, false).respond(cx, None);
             }
-            let need = cx.space.allocator.spared_max() - cx.space.allocator.long_blocks();
-            self.phase = Phase::ChooseRegions(Survey::new(need, cx.limits.region_blocks));
+            let need = cx.space.allocator.long_reserve() - cx.space.allocator.long_blocks();
+            self.phase = Phase::SelectRegions(RegionSelector::new(need, cx.limits.region_blocks));
             self.demand.for_writes = Some(0);
         }
         self.submit(cx, checkpoints, ticket, ScrubCursor::START);
@@ -196,12 +196,12 @@ impl Compaction {
         allocator.refresh();
         // Cleared regions whose map pages are not in memory already count as long runs, so all long runs on such pages
         // count as gained.
-        let before = allocator.long_at_hand();
+        let before = allocator.long_available();
         allocator.open_all();
         self.phase = Phase::Compact;
         let gained = allocator.long_blocks().saturating_sub(before);
         if (self.demand.for_writes.take()).is_some_and(|moved| gained * 2 <= moved || gained == 0) {
-            self.demand.rests_until = cx.io.counters.blocks_written + cx.space.end() / CLEAR_REST_PART;
+            self.demand.backoff_until = cx.io.counters.blocks_written + cx.space.end() / CLEAR_REST_PART;
         }
     }
 
@@ -209,7 +209,7 @@ impl Compaction {
     pub(super) fn begin_phase(&mut self, from: ScrubCursor) -> ScrubCursor {
         match self.phase {
             Phase::ClearRegions(cursor) => cursor,
-            Phase::ChooseRegions(_) | Phase::AwaitCheckpoints(_) => from,
+            Phase::SelectRegions(_) | Phase::AwaitCheckpoints(_) => from,
             Phase::Compact => {
                 if from == ScrubCursor::START {
                     self.demand.stuck = 0;
@@ -232,29 +232,29 @@ impl Compaction {
     }
 
     /// Handles the end of an index scan: starts the next phase, if any, and responds to `job`.
-    pub(super) fn phase_over(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
+    pub(super) fn finish_phase(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
         if matches!(self.phase, Phase::ClearRegions(_)) {
             cx.space.rewrite_map_in_closed_regions();
             // A checkpoint in progress does not count, because it may have started before the last blocks were moved.
             let under_way = u64::from(checkpoints.is_writing());
             self.phase = Phase::AwaitCheckpoints(cx.io.counters.checkpoints + 2 + under_way);
-            return job.answer(cx, Some(ScrubCursor::START));
+            return job.respond(cx, Some(ScrubCursor::START));
         }
         let next = self.demand.wants_regions(cx.io.counters.blocks_written).then(|| {
             let stuck = self.demand.stuck;
-            self.phase = Phase::ChooseRegions(Survey::new(stuck, cx.limits.region_blocks));
-            self.demand.last = Some(Cleared {
+            self.phase = Phase::SelectRegions(RegionSelector::new(stuck, cx.limits.region_blocks));
+            self.demand.last = Some(ClearingCost {
                 moved: 0,
                 stuck_before: stuck,
             });
             ScrubCursor::START
         });
-        job.answer(cx, next);
+        job.respond(cx, next);
     }
 
     /// Selects the regions to clear and closes them to the allocator, examining a bounded number per call.
-    pub(super) fn choose_regions(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
-        let Phase::ChooseRegions(mut survey) = std::mem::take(&mut self.phase) else {
+    pub(super) fn select_regions(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
+        let Phase::SelectRegions(mut survey) = std::mem::take(&mut self.phase) else {
             unreachable!("it was looked at")
         };
         let regions = cx.space.allocator.regions_end();
@@ -267,50 +267,50 @@ impl Compaction {
             if has_long_run && self.demand.for_writes.is_some() {
                 continue;
             }
-            match &mut survey.choice {
+            match &mut survey.threshold {
                 None => survey.by_free[free as usize] += 1,
                 Some(choice) => {
-                    if choice.has(free) {
+                    if choice.select(free) {
                         cx.space.allocator.close(region);
                     }
                 }
             }
         }
         survey.next = end;
-        if end == regions && survey.choice.is_none() {
-            survey.choice = Some(survey.choose(regions_to_clear(cx, checkpoints, survey.need)));
+        if end == regions && survey.threshold.is_none() {
+            survey.threshold = Some(survey.choose(regions_to_clear(cx, checkpoints, survey.need)));
             survey.next = Region(0);
         } else if end == regions {
             if cx.space.allocator.closed() == 0 {
-                return self.give_up_regions(cx, job);
+                return self.abort_clearing(cx, job);
             }
             self.phase = Phase::ClearRegions(ScrubCursor::START);
-            return job.answer(cx, Some(ScrubCursor::START));
+            return job.respond(cx, Some(ScrubCursor::START));
         }
-        self.phase = Phase::ChooseRegions(survey);
-        job.answer(cx, Some(ScrubCursor::START));
+        self.phase = Phase::SelectRegions(survey);
+        job.respond(cx, Some(ScrubCursor::START));
     }
 
     /// Abandons region clearing for now, and responds to `job` that there is too little free space.
-    fn give_up_regions(&mut self, cx: &mut Context, mut job: Job) {
+    fn abort_clearing(&mut self, cx: &mut Context, mut job: Job) {
         self.open_regions(cx);
         job.result.is_full = true;
-        job.answer(cx, None);
+        job.respond(cx, None);
     }
 
     fn open_regions(&mut self, cx: &mut Context) {
         self.end_clearing(cx);
-        self.demand.give_up(cx.io.counters.blocks_written);
+        self.demand.abandon(cx.io.counters.blocks_written);
     }
 
     /// Allocates holes elsewhere for the blocks of `window` that lie in regions being cleared. If free space has run
     /// low, reopens the regions and sets `is_full` instead.
-    pub(super) fn take_holes(
+    pub(super) fn allocate_holes(
         &mut self,
         cx: &mut Context,
         checkpoints: &Checkpoints,
         window: &Window,
-        result: &mut Outcome,
+        result: &mut CompactionStats,
     ) -> Vec<Extent> {
         let allocator = &cx.space.allocator;
         let places = window.entries().iter().filter_map(Entry::data_place);
@@ -323,11 +323,15 @@ impl Compaction {
         }
         let mut holes = Vec::new();
         // Skipping these blocks is harmless: they only prevent one long run from forming.
-        if !cx.space.want_at_hand(left.into()) || cx.space.allocator.open_at_hand() < left.into() {
+        if !cx.space.request_available(left.into()) || cx.space.allocator.open_available() < left.into() {
             return holes;
         }
         while left > 0 {
-            let hole = cx.space.allocator.take_hole(left).expect("open blocks were counted");
+            let hole = cx
+                .space
+                .allocator
+                .allocate_hole(left)
+                .expect("open blocks were counted");
             left -= hole.count;
             holes.push(hole);
         }
@@ -341,7 +345,7 @@ impl Compaction {
             if let Some(moved) = self.demand.for_writes.as_mut().or(last) {
                 *moved += u64::from(blocks);
             }
-            cx.io.counters.blocks_moved_for_room += u64::from(blocks);
+            cx.io.counters.blocks_moved_for_runs += u64::from(blocks);
         }
     }
 
@@ -352,11 +356,11 @@ impl Compaction {
         };
         if cx.io.counters.checkpoints >= count {
             self.end_clearing(cx);
-            return job.answer(cx, Some(ScrubCursor::START));
+            return job.respond(cx, Some(ScrubCursor::START));
         }
-        checkpoints.want_for_space();
+        checkpoints.request_for_space();
         job.stage = Stage::Checkpoint;
-        self.keep(job);
+        self.insert_job(job);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use smallvec::smallvec;
 
-use super::{Building, Change, Plan, Planner};
+use super::{BatchBuilder, Change, Plan, Planner};
 use crate::store::api::{StoreRequest, WriteContent};
 use crate::store::format::record::{Record, Target};
 use crate::store::limits::{BUFFERED_BLOCKS_MAX, LEAVES_PER_CHANGE};
@@ -13,7 +13,7 @@ impl Planner<'_> {
     ///
     /// The blocks that such a write replaces are not known until the merge, so it counts as new data. A nearly full
     /// device therefore buffers nothing: it would have to refuse an overwrite (rule B4).
-    pub(super) fn plan_buffered(&self, building: &Building, request: &StoreRequest, at: Target) -> Option<Plan> {
+    pub(super) fn plan_buffered(&self, building: &BatchBuilder, request: &StoreRequest, at: Target) -> Option<Plan> {
         let StoreRequest::Write {
             version,
             content: WriteContent::Data { .. },
@@ -35,12 +35,12 @@ impl Planner<'_> {
             change: Change::Buffered(smallvec![at.range]),
             bytes_max: Record::data_bytes(blocks as usize, blocks as usize),
             blocks,
-            gives_back: 0,
+            freed_blocks: 0,
             new_pages: 0,
             pages: LEAVES_PER_CHANGE,
             is_repair: false,
-            is_of_replica: false,
-            puts_back: false,
+            is_replica_copy: false,
+            is_undo: false,
             root_bytes: 0,
             is_new_subject: false,
         };

@@ -2,13 +2,13 @@
 
 use cairn_proto::ids::{GroupId, VolumeId};
 
-use crate::store::Few;
+use crate::store::InlineVec;
 use crate::store::format::record::Target;
 
 /// Sorted set of the block ranges that a batch changes. Each is stored as its first block and its exclusive end within
 /// the chunk.
 #[derive(Default)]
-pub(super) struct Ranges(Few<(BlockKey, u32)>);
+pub(super) struct Ranges(InlineVec<(BlockKey, u32)>);
 
 /// Sort key of a block in a view, packed for fast comparison. The blocks of one chunk have consecutive keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ impl BlockKey {
 
 impl Ranges {
     pub(super) fn with_capacity(ranges: usize) -> Ranges {
-        Ranges(Few::with_capacity(ranges))
+        Ranges(InlineVec::with_capacity(ranges))
     }
 
     /// Returns the number of ranges that start before `block`.

@@ -3,12 +3,12 @@
 use cairn_proto::ids::{GroupId, GroupIndex, Version, VolumeId};
 use cairn_proto::views::StampedTable;
 
-use super::{Building, Change, Plan, Planner, Verdict};
+use super::{BatchBuilder, Change, Plan, Planner, Verdict};
 use crate::store::api::{StoreError, StoreRequest};
 use crate::store::format::record::{Record, Target};
 use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, table_bytes_max};
 use crate::store::index::counts::recounted_views;
-use crate::store::index::stack::Needs;
+use crate::store::index::stack::RequiredParts;
 use crate::store::index::tables::merged_views;
 use crate::store::limits::LEAVES_PER_CHANGE;
 
@@ -17,42 +17,46 @@ impl Planner<'_> {
     /// table determines which index pages they need.
     pub(super) fn plan_views(
         &mut self,
-        building: &Building,
+        building: &BatchBuilder,
         volume: VolumeId,
         table: &StampedTable,
-        whole: &[(GroupIndex, Version)],
+        synced_through: &[(GroupIndex, Version)],
     ) -> Verdict {
         let index = &self.cx.index;
         let held = index.tables().get(volume);
         let is_new = held != Some(table);
-        if building.viewed.contains(&volume)
-            || building.remade.iter().any(|group| group.volume == volume)
+        if building.pending_views.contains(&volume)
+            || building.created_or_dropped.iter().any(|group| group.volume == volume)
             || (is_new && building.ranges.has_volume(volume))
         {
             return Verdict::Wait;
         }
         // The sender is out of date here, not the replica, so refuse the table and keep the replica's blocks.
         if table.table.revision() < index.views(volume).revision()
-            && !index.led_astray_by(volume, &table.table).is_empty()
+            && !index.inconsistent_with(volume, &table.table).is_empty()
         {
-            return Verdict::Answer(Err(StoreError::UnknownView));
+            return Verdict::Respond(Err(StoreError::UnknownView));
         }
         index.groups_of(volume).for_each(|group| _ = self.reclaim.retry(group));
         let changes = |mark: &(GroupIndex, Version)| {
             let group = GroupId { volume, index: mark.0 };
-            index.has_replica(group) && index.tables().whole(group) != mark.1
+            index.has_replica(group) && index.tables().synced_through(group) != mark.1
         };
-        let whole: Vec<_> = whole.iter().copied().filter(changes).collect();
-        if !is_new && whole.is_empty() {
-            return Verdict::Answer(Ok(()));
+        let synced_through: Vec<_> = synced_through.iter().copied().filter(changes).collect();
+        if !is_new && synced_through.is_empty() {
+            return Verdict::Respond(Ok(()));
         }
         let recounted = recounted_views(&table.table, &merged_views(index.views(volume), &table.table)).count();
-        let entries = whole.len() + index.groups_of(volume).count() * (recounted + 1);
+        let entries = synced_through.len() + index.groups_of(volume).count() * (recounted + 1);
         let growth = table_bytes_max(table).saturating_sub(held.map_or(0, table_bytes_max));
         let table = is_new.then(|| table.clone());
-        Verdict::Take(Plan {
+        Verdict::Accept(Plan {
             root_bytes: growth + entries * VIEWS_ENTRY_BYTES_MAX,
-            ..Plan::of(Record::Views { volume, table, whole })
+            ..Plan::of(Record::Views {
+                volume,
+                table,
+                synced_through,
+            })
         })
     }
 
@@ -60,23 +64,25 @@ impl Planner<'_> {
     pub(super) fn plan_in_view(&mut self, request: &StoreRequest, at: Target) -> Verdict {
         // Raising the floor version would hide the blocks that the view inherits (rule V6).
         if matches!(request, StoreRequest::RaiseFloor { .. }) {
-            return Verdict::Answer(Ok(()));
+            return Verdict::Respond(Ok(()));
         }
         let index = &self.cx.index;
         let table = index.views(at.group.volume);
         let is_foreign = |version| version != Version::ZERO && table.view_of_version(version) != Some(at.layer);
         if request.versions().any(is_foreign) {
-            return Verdict::Answer(Err(StoreError::UnknownView));
+            return Verdict::Respond(Err(StoreError::UnknownView));
         }
         let takes_back = request.versions().any(|version| version == Version::ZERO);
-        let is_at_hand = !takes_back && index.head_page_at_hand(table, &at).is_some();
+        let is_at_hand = !takes_back && index.resident_head_page(table, &at).is_some();
         let needs = match is_at_hand {
-            true => Needs::default(),
+            true => RequiredParts::default(),
             false => index.needs_to_change(&at, takes_back),
         };
-        let planned = index.has_all(&needs).and_then(|()| self.plan_content(request, at));
+        let planned = index
+            .check_resident(&needs)
+            .and_then(|()| self.plan_content(request, at));
         let mut verdict = planned.unwrap_or_else(|missing| self.wait_for(missing));
-        if let Verdict::Take(plan) = &mut verdict {
+        if let Verdict::Accept(plan) = &mut verdict {
             // Moving or removing pages dirties the leaves that listed them. A change to the head's own page dirties one
             // leaf.
             plan.pages += needs.leaves.len().max(1) as u32;

@@ -10,8 +10,8 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use super::{LogAhead, Record};
 use crate::store::format::crc;
-use crate::store::format::fill::Fill;
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
+use crate::store::format::slice_writer::SliceWriter;
 use crate::store::limits::RECORD_PAGES_MAX;
 
 const MAGIC: [u8; 8] = *b"CAIRNREC";
@@ -48,7 +48,7 @@ pub(crate) struct BatchHeader {
 
 /// Header fields that can be read from the first page of a batch's log record alone.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Peek {
+pub(crate) struct HeaderPrefix {
     /// Commit sequence number of the batch.
     pub(crate) seq: u64,
     /// Device locations of the batch's log pages.
@@ -61,12 +61,12 @@ pub(crate) enum HeaderError {
     /// The blocks are not a valid log record, so the log ends here.
     NotARecord,
     /// The CRC is correct, but the content cannot be decoded.
-    NotUnderstood(DecodeError),
+    Undecodable(DecodeError),
 }
 
 impl From<DecodeError> for HeaderError {
     fn from(error: DecodeError) -> HeaderError {
-        HeaderError::NotUnderstood(error)
+        HeaderError::Undecodable(error)
     }
 }
 
@@ -74,7 +74,7 @@ impl fmt::Display for HeaderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             HeaderError::NotARecord => f.write_str("it is not a record of this log"),
-            HeaderError::NotUnderstood(error) => write!(f, "a record is not understood: {error}"),
+            HeaderError::Undecodable(error) => write!(f, "a record is not understood: {error}"),
         }
     }
 }
@@ -87,7 +87,7 @@ impl BatchHeader {
         let mut block = BlockBuf::zeroed(pages);
         let (head, body) = block.split_at_mut(HEADER_BYTES);
         let room = body.len();
-        let mut body = Fill(body);
+        let mut body = SliceWriter(body);
         records.iter().for_each(|record| record.encode(&mut body));
         self.encode_head(head, room - body.0.len(), records.len());
         let crc = crc::put(&mut block, CRC_FIELD);
@@ -97,7 +97,7 @@ impl BatchHeader {
     /// Encodes the header into `head`, which must be zeroed. `body` is the size of the records in bytes, and `records`
     /// is their number.
     fn encode_head(&self, head: &mut [u8], body: usize, records: usize) {
-        let mut out = Fill(head);
+        let mut out = SliceWriter(head);
         out.put_bytes(&MAGIC);
         out.put_u16(FORMAT);
         out.put_u8(self.places.len() as u8);
@@ -112,7 +112,7 @@ impl BatchHeader {
         out.put_u32(records as u32);
         put_place(&mut out, self.ahead.next);
         self.places.iter().for_each(|place| put_place(&mut out, *place));
-        let mut out = Fill(&mut head[AHEAD_FIELD..]);
+        let mut out = SliceWriter(&mut head[AHEAD_FIELD..]);
         put_place(&mut out, self.ahead.next_run);
         out.put_u32(self.ahead.run_left);
         crc::put(head, HEAD_CRC_FIELD);
@@ -121,7 +121,7 @@ impl BatchHeader {
     /// Decodes the commit number and page locations from the first page of a log record, or returns `None` if `page` is
     /// not such a page written by `device`. The first location is where the page is supposed to be. The rest of the
     /// record may be torn; see [`BatchHeader::decode`].
-    pub(crate) fn peek(page: &[u8], device: DeviceId, end: u64) -> Option<Peek> {
+    pub(crate) fn peek(page: &[u8], device: DeviceId, end: u64) -> Option<HeaderPrefix> {
         let head = page.get(..HEADER_BYTES)?;
         if !head.starts_with(&MAGIC) || !head_crc_matches(head) {
             return None;
@@ -143,7 +143,7 @@ impl BatchHeader {
             .map(|_| get_place(&mut reader).ok())
             .collect::<Option<Vec<_>>>()?;
         let valid = places.iter().all(|place| check_place(*place, end).is_ok());
-        valid.then_some(Peek { seq, places })
+        valid.then_some(HeaderPrefix { seq, places })
     }
 
     /// Decodes all log pages of a batch into its header, CRC and records. `end` is the exclusive upper bound for valid

@@ -41,9 +41,9 @@ use cairn_proto::views::StampedTable;
 pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
 
-use crate::store::Few;
-use crate::store::format::entry::{Entry, Uniform};
-use crate::store::format::note::{Note, Subject};
+use crate::store::InlineVec;
+use crate::store::format::entry::{Entry, UniformHole};
+use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
@@ -94,7 +94,7 @@ pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u64> {
 
 /// A block that compaction has copied to a new device location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Moved {
+pub(crate) struct BlockMove {
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) checksum: Checksum,
@@ -109,7 +109,7 @@ pub(crate) enum Record {
         at: Target,
         version: Version,
         checksums: Checksums,
-        extents: Few<Extent>,
+        extents: InlineVec<Extent>,
         /// Whether the entries go into the chunk's change buffer instead of an index page. If so, they all belong to
         /// one page.
         is_buffered: bool,
@@ -121,7 +121,7 @@ pub(crate) enum Record {
     /// Writes a hole over the blocks that a resync copy of this generation may replace.
     ResyncHole {
         at: Target,
-        hole: Uniform,
+        hole: UniformHole,
         generation: Generation,
     },
     /// Sets the index entries of copied blocks, each with its own version. Applied unconditionally.
@@ -136,16 +136,16 @@ pub(crate) enum Record {
         config: Note,
     },
     /// Stores a note (opaque metadata blob), unless its subject has a newer one or no longer exists.
-    Note { subject: Subject, note: Note },
+    Note { subject: NoteSubject, note: Note },
     /// Drops this device's replica of a group.
     DropReplica { group: GroupId },
     /// Points blocks to their new device locations. Each move applies only if the block is still at its old location.
-    Move { at: Target, moves: Vec<Moved> },
+    Move { at: Target, moves: Vec<BlockMove> },
     /// Sets a volume's view table, if `table` is `Some`, and the versions through which the listed replicas are synced.
     Views {
         volume: VolumeId,
         table: Option<StampedTable>,
-        whole: Vec<(GroupIndex, Version)>,
+        synced_through: Vec<(GroupIndex, Version)>,
     },
     /// Changes nothing. Its presence in the log proves that the previous batch was durable.
     Marker { kind: MarkerKind, recovered: u64 },
@@ -210,10 +210,12 @@ impl Record {
                 Record::Copy { entries, .. } => copy::bytes(entries.len()),
                 Record::Seal { .. } => seal::BYTES,
                 Record::Replica { config, .. } => replica::BYTES + config.encoded_bytes(),
-                Record::Note { note, .. } => Subject::BYTES + note.encoded_bytes(),
+                Record::Note { note, .. } => NoteSubject::BYTES + note.encoded_bytes(),
                 Record::DropReplica { .. } => replica::BYTES,
                 Record::Move { moves, .. } => moved::bytes(moves.len()),
-                Record::Views { table, whole, .. } => views::bytes(table.as_ref(), whole.len()),
+                Record::Views {
+                    table, synced_through, ..
+                } => views::bytes(table.as_ref(), synced_through.len()),
                 Record::Marker { .. } => marker::BYTES,
                 Record::Floor { .. } => layer::FLOOR_BYTES,
                 Record::Scrub(_) => scrub::BYTES,
@@ -265,7 +267,11 @@ impl Record {
             }
             Record::DropReplica { group } => replica::encode(out, *group, 0, Epoch(0)),
             Record::Move { at, moves } => moved::encode(out, at, moves),
-            Record::Views { volume, table, whole } => views::encode(out, *volume, table.as_ref(), whole),
+            Record::Views {
+                volume,
+                table,
+                synced_through,
+            } => views::encode(out, *volume, table.as_ref(), synced_through),
             Record::Marker { kind, recovered } => marker::encode(out, *kind, *recovered),
             Record::Floor {
                 group,
@@ -314,7 +320,7 @@ impl Record {
             14 => get_group(&mut body).map(|group| Record::Reclaimed { group }),
             15 => write::decode_resync_hole(&mut body),
             16 => Ok(Record::Note {
-                subject: Subject::decode(&mut body)?,
+                subject: NoteSubject::decode(&mut body)?,
                 note: Note::decode(&mut body)?,
             }),
             17 => views::decode(&mut body),

@@ -3,7 +3,7 @@
 use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
-use super::{Moved, Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
+use super::{BlockMove, Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 
 /// Returns the body size of a move record in bytes: the target, then each block's old location, new location and
@@ -12,7 +12,7 @@ pub(crate) fn bytes(blocks: usize) -> usize {
     TARGET_BYTES + blocks * (2 * PLACE_BYTES + 4)
 }
 
-pub(crate) fn encode(out: &mut impl Put, at: &Target, moves: &[Moved]) {
+pub(crate) fn encode(out: &mut impl Put, at: &Target, moves: &[BlockMove]) {
     assert_eq!(moves.len(), at.range.count() as usize, "moves of {}", at.range);
     put_target(out, at);
     for moved in moves {
@@ -32,7 +32,7 @@ pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, Decode
             let checksum = Checksum(reader.u32()?);
             check_place(from, end)?;
             check_place(to, end)?;
-            Ok(Moved { from, to, checksum })
+            Ok(BlockMove { from, to, checksum })
         })
         .collect::<Result<_, _>>()?;
     Ok(Record::Move { at, moves })

@@ -6,10 +6,10 @@ use cairn_proto::limits::BLOCK_BYTES;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::header::{HEADER_BYTES, Peek};
+use super::header::{HEADER_BYTES, HeaderPrefix};
 use super::*;
-use crate::store::format::entry::{Hole, Uniform};
-use crate::store::format::note::{Note, Subject};
+use crate::store::format::entry::{Hole, UniformHole};
+use crate::store::format::note::{Note, NoteSubject};
 use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 
 const END: u64 = 10_000;
@@ -59,12 +59,12 @@ fn extents(blocks: u32) -> impl Strategy<Value = Vec<Extent>> {
 fn entry() -> impl Strategy<Value = Entry> {
     (version(), any::<u32>(), place(), 0..3u8).prop_map(|(version, checksum, place, kind)| match kind {
         0 => Entry::data(version, Checksum(checksum), place),
-        1 => Uniform {
+        1 => UniformHole {
             hole: Hole::Zero,
             version,
         }
         .entry(),
-        _ => Uniform {
+        _ => UniformHole {
             hole: Hole::Absent,
             version,
         }
@@ -96,7 +96,7 @@ fn copied() -> impl Strategy<Value = Record> {
 
 fn moved() -> impl Strategy<Value = Record> {
     (1..=256u32).prop_flat_map(|blocks| {
-        let one = (place(), place(), any::<u32>()).prop_map(|(from, to, checksum)| Moved {
+        let one = (place(), place(), any::<u32>()).prop_map(|(from, to, checksum)| BlockMove {
             from,
             to,
             checksum: Checksum(checksum),
@@ -118,7 +118,7 @@ fn resync_hole() -> impl Strategy<Value = Record> {
     (1..=16383u32, any::<bool>(), 0..1u32 << 24).prop_flat_map(|(blocks, zero, generation)| {
         (target(blocks), version()).prop_map(move |(at, version)| Record::ResyncHole {
             at,
-            hole: Uniform {
+            hole: UniformHole {
                 hole: if zero { Hole::Zero } else { Hole::Absent },
                 version,
             },
@@ -169,7 +169,11 @@ fn record() -> impl Strategy<Value = Record> {
             pages
         }),
         (group(), 0..3usize, note()).prop_map(|(group, kind, note)| Record::Note {
-            subject: [Subject::Cluster, Subject::Volume(group.volume), Subject::Group(group)][kind],
+            subject: [
+                NoteSubject::Cluster,
+                NoteSubject::Volume(group.volume),
+                NoteSubject::Group(group)
+            ][kind],
             note
         }),
         (any::<u64>(), 0..1u32 << 24).prop_map(|(volume, generation)| Record::Seal {
@@ -186,7 +190,7 @@ fn record() -> impl Strategy<Value = Record> {
         (group(), version(), any::<bool>()).prop_map(|(group, version, has_table)| Record::Views {
             volume: group.volume,
             table: has_table.then(Default::default),
-            whole: vec![(group.index, version)]
+            synced_through: vec![(group.index, version)]
         }),
         (group(), any::<u32>(), 0..64u8, 0..64u8, 0..4).prop_map(|(group, chunk, one, other, kind)| {
             let key = ChunkKey::lowest(group, ChunkIndex(chunk));
@@ -317,7 +321,7 @@ fn a_first_page_tells_whose_it_is_where_it_belongs_and_which_commit_it_is() {
     let first = &bytes[..BLOCK_BYTES];
     let peek = |device| BatchHeader::peek(first, device, END);
     let places = vec![50, 60];
-    assert_eq!(peek(header.device), Some(Peek { seq: 77, places }));
+    assert_eq!(peek(header.device), Some(HeaderPrefix { seq: 77, places }));
     let other = DeviceId {
         incarnation: Incarnation(1),
         ..header.device

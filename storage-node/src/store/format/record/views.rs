@@ -6,13 +6,13 @@ use cairn_proto::views::{StampedTable, ViewTable};
 
 use super::{Record, body_capacity};
 use crate::store::format::views::{STAMP_BYTES, get_flag, table_bytes};
-use crate::store::limits::{RECORD_PAGES_MAX, WHOLE_MARKS_MAX};
+use crate::store::limits::{RECORD_PAGES_MAX, SYNCED_MARKS_MAX};
 
 /// Encoded size of one replica's synced-through mark: group index and version.
 const MARK_BYTES: usize = 9;
 
 const _: () =
-    assert!(64 + STAMP_BYTES + WHOLE_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
+    assert!(64 + STAMP_BYTES + SYNCED_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
 
 /// Returns the body size of a views record in bytes: volume, a flag for whether a table follows, the table, the number
 /// of synced-through marks, and the marks.
@@ -24,15 +24,15 @@ pub(crate) fn encode(
     out: &mut impl Put,
     volume: VolumeId,
     table: Option<&StampedTable>,
-    whole: &[(GroupIndex, Version)],
+    synced_through: &[(GroupIndex, Version)],
 ) {
     out.put_u64(volume.0);
     out.put_u32(u32::from(table.is_some()));
     if let Some(table) = table {
         table.encode(out);
     }
-    out.put_u32(whole.len() as u32);
-    for (index, version) in whole {
+    out.put_u32(synced_through.len() as u32);
+    for (index, version) in synced_through {
         out.put_u8(index.0);
         out.put_u64(version.to_bits());
     }
@@ -41,8 +41,12 @@ pub(crate) fn encode(
 pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
     let volume = VolumeId(reader.u64()?);
     let table = get_flag(reader)?.then(|| StampedTable::decode(reader)).transpose()?;
-    let whole = (0..reader.count("marks", WHOLE_MARKS_MAX)?)
+    let synced_through = (0..reader.count("marks", SYNCED_MARKS_MAX)?)
         .map(|_| Ok((GroupIndex(reader.u8()?), Version::from_bits(reader.u64()?))))
         .collect::<Result<_, DecodeError>>()?;
-    Ok(Record::Views { volume, table, whole })
+    Ok(Record::Views {
+        volume,
+        table,
+        synced_through,
+    })
 }

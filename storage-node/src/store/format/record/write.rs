@@ -5,8 +5,8 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{Generation, Version};
 
 use super::{Extent, Record, TARGET_BYTES, Target, check_blocks, check_extent, get_target, put_target};
-use crate::store::Few;
-use crate::store::format::entry::{Uniform, get_version};
+use crate::store::InlineVec;
+use crate::store::format::entry::{UniformHole, get_version};
 use crate::store::format::place::{get_place, put_place};
 
 /// Body size of a zeroes or discard record: target and version.
@@ -60,7 +60,7 @@ pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u64) -> Result<Record, D
             };
             check_extent(extent, end).map(|()| extent)
         })
-        .collect::<Result<Few<_>, _>>()?;
+        .collect::<Result<InlineVec<_>, _>>()?;
     let covered: u64 = extents.iter().map(|extent| u64::from(extent.count)).sum();
     if covered != blocks as u64 {
         return Err(DecodeError::Invalid("extents"));
@@ -83,7 +83,7 @@ pub(crate) fn decode_hole(reader: &mut Reader<'_>) -> Result<(Target, Version), 
     Ok((get_target(reader)?, get_version(reader)?))
 }
 
-pub(crate) fn encode_resync_hole(out: &mut impl Put, at: &Target, hole: Uniform, generation: Generation) {
+pub(crate) fn encode_resync_hole(out: &mut impl Put, at: &Target, hole: UniformHole, generation: Generation) {
     put_target(out, at);
     hole.encode(out);
     out.put_u32(generation.get());
@@ -91,7 +91,7 @@ pub(crate) fn encode_resync_hole(out: &mut impl Put, at: &Target, hole: Uniform,
 
 pub(crate) fn decode_resync_hole(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
     let at = get_target(reader)?;
-    let hole = Uniform::decode(reader)?;
+    let hole = UniformHole::decode(reader)?;
     let generation = Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?;
     Ok(Record::ResyncHole { at, hole, generation })
 }

@@ -12,9 +12,9 @@ use cairn_proto::ids::{ChunkIndex, Layer, Version};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::units::BlockRange;
 
-use crate::store::format::fill::Fill;
 use crate::store::format::record::Target;
-use crate::store::index::chunk::{Home, page_of};
+use crate::store::format::slice_writer::SliceWriter;
+use crate::store::index::chunk::{PagePointer, page_of};
 
 const MAGIC: [u8; 8] = *b"CAIRNCHG";
 const FORMAT: u16 = 1;
@@ -33,13 +33,13 @@ pub(crate) struct GroupNumber(pub(super) u32);
 
 /// State that a recent change gave to the blocks in its range that had an older version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum ChangeKind {
     Data = 0,
     Zero = 1,
     Absent = 2,
     /// The state must be looked up in the index: a copy has a separate version for each block, and may replace newer
     /// versions.
-    Look = 3,
+    Lookup = 3,
 }
 
 /// An entry in the list of recent changes: a range of blocks in one chunk that a log record has changed.
@@ -49,7 +49,7 @@ pub(crate) struct Change {
     pub(super) group: GroupNumber,
     pub(super) chunk: ChunkIndex,
     pub(crate) layer: Layer,
-    /// Packed fields, from the lowest bit: first block (14 bits), block count minus one (14 bits), and `Kind`.
+    /// Packed fields, from the lowest bit: first block (14 bits), block count minus one (14 bits), and `ChangeKind`.
     bits: u32,
 }
 
@@ -62,7 +62,7 @@ impl GroupNumber {
 }
 
 impl Change {
-    pub(super) fn new(group: GroupNumber, at: &Target, kind: Kind, version: Version) -> Change {
+    pub(super) fn new(group: GroupNumber, at: &Target, kind: ChangeKind, version: Version) -> Change {
         Change {
             version,
             group,
@@ -77,8 +77,13 @@ impl Change {
         (self.group, self.chunk)
     }
 
-    pub(crate) fn kind(&self) -> Kind {
-        [Kind::Data, Kind::Zero, Kind::Absent, Kind::Look][(self.bits >> (2 * BLOCK_BITS)) as usize]
+    pub(crate) fn kind(&self) -> ChangeKind {
+        [
+            ChangeKind::Data,
+            ChangeKind::Zero,
+            ChangeKind::Absent,
+            ChangeKind::Lookup,
+        ][(self.bits >> (2 * BLOCK_BITS)) as usize]
     }
 
     pub(crate) fn range(&self) -> BlockRange {
@@ -93,10 +98,10 @@ impl Change {
 
     fn state(&self) -> BlockState {
         let content = match self.kind() {
-            Kind::Data => Content::Data(Checksum::default()),
-            Kind::Zero => Content::Zero,
-            Kind::Absent => Content::Absent,
-            Kind::Look => panic!("{self:?} is not exact"),
+            ChangeKind::Data => Content::Data(Checksum::default()),
+            ChangeKind::Zero => Content::Zero,
+            ChangeKind::Absent => Content::Absent,
+            ChangeKind::Lookup => panic!("{self:?} is not exact"),
         };
         let version = self.version;
         BlockState { content, version }
@@ -110,7 +115,7 @@ impl Change {
             layer: Layer(reader.u32()?),
             bits: reader.u32()?,
         };
-        let is_valid = change.bits >> (2 * BLOCK_BITS) <= Kind::Look as u32 && change.checked_range().is_some();
+        let is_valid = change.bits >> (2 * BLOCK_BITS) <= ChangeKind::Lookup as u32 && change.checked_range().is_some();
         is_valid.then_some(change).ok_or(DecodeError::Invalid("change"))
     }
 }
@@ -118,7 +123,7 @@ impl Change {
 /// Encodes `changes` into one device block, and returns the block and its CRC.
 pub(super) fn encode_block(changes: &[Change]) -> (Bytes, u32) {
     let mut block = BlockBuf::zeroed(1);
-    let mut out = Fill(&mut block);
+    let mut out = SliceWriter(&mut block);
     out.put_bytes(&MAGIC);
     out.put_u16(FORMAT);
     out.put_u16(changes.len() as u16);
@@ -134,7 +139,7 @@ pub(super) fn encode_block(changes: &[Change]) -> (Bytes, u32) {
 }
 
 /// Decodes a block of recent changes read from `home`. Returns `None` if it is corrupt.
-pub(super) fn decode_block(block: &[u8], home: Home) -> Option<Vec<Change>> {
+pub(super) fn decode_block(block: &[u8], home: PagePointer) -> Option<Vec<Change>> {
     let mut reader = Reader::new(block);
     if crc32fast::hash(block) != home.crc || reader.array::<8>().ok()? != MAGIC || reader.u16().ok()? != FORMAT {
         return None;
@@ -153,7 +158,7 @@ pub(crate) fn pages_mask(range: BlockRange) -> u64 {
 }
 
 /// Resolves overlapping `changes` of one chunk and view into ordered, disjoint ranges with their final state. The
-/// highest version wins. No change may be a `Kind::Look`.
+/// highest version wins. No change may be a `ChangeKind::Lookup`.
 pub(crate) fn newest_of(mut changes: Vec<Change>) -> Vec<(BlockRange, BlockState)> {
     changes.sort_unstable_by_key(|change| change.range().start());
     let mut found = Vec::with_capacity(changes.len());
@@ -195,7 +200,7 @@ mod tests {
             Change::new(
                 GroupNumber(3),
                 &at,
-                [Kind::Data, Kind::Zero, Kind::Absent][kind],
+                [ChangeKind::Data, ChangeKind::Zero, ChangeKind::Absent][kind],
                 version,
             )
         };
@@ -210,11 +215,11 @@ mod tests {
             changes in changes(), at in 0..BLOCK_BYTES, bit in 0..8u8,
         ) {
             let (block, crc) = encode_block(&changes);
-            prop_assert_eq!(decode_block(&block, Home { place: 7, crc }), Some(changes));
+            prop_assert_eq!(decode_block(&block, PagePointer { place: 7, crc }), Some(changes));
             let mut block = block.to_vec();
             block[at] ^= 1 << bit;
-            prop_assert_eq!(decode_block(&block, Home { place: 7, crc }), None);
-            let home = Home { place: 7, crc: crc32fast::hash(&block) };
+            prop_assert_eq!(decode_block(&block, PagePointer { place: 7, crc }), None);
+            let home = PagePointer { place: 7, crc: crc32fast::hash(&block) };
             for change in decode_block(&block, home).into_iter().flatten() {
                 let _ = (change.kind(), change.range());
             }

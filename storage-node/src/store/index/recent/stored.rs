@@ -7,21 +7,21 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{GroupId, Version};
 
 use super::change::{CHANGES_PER_BLOCK, GroupNumber, decode_block, encode_block};
-use super::{Group, Recent, Segment};
+use super::{GroupWatermarks, RecentChanges, Segment};
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 use crate::store::format::record::{GROUP_BYTES, get_group, put_group};
 use crate::store::index::Index;
-use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
+use crate::store::index::chunk::{ChunkKey, KEY_BYTES, PagePointer};
 use crate::store::limits::RECENT_SEGMENT_BLOCKS_MAX;
 
 /// An entry in a checkpoint's root that describes the list of recent changes.
 #[derive(Clone, Debug)]
 pub(crate) enum RecentEntry {
-    Group(GroupId, GroupNumber, Group),
+    Group(GroupId, GroupNumber, GroupWatermarks),
     /// A chunk, and the bitmask of its index pages that may contain damaged blocks.
     Damaged(ChunkKey, u64),
     /// On-disk locations of the blocks of one segment. These entries are stored oldest segment first.
-    Segment(Vec<Home>),
+    Segment(Vec<PagePointer>),
 }
 
 impl RecentEntry {
@@ -67,7 +67,7 @@ impl RecentEntry {
                 let number = GroupNumber::decode(body)?;
                 let floor = Version::from_bits(body.u64()?);
                 let stable = Version::from_bits(body.u64()?);
-                Ok(RecentEntry::Group(id, number, Group { floor, stable }))
+                Ok(RecentEntry::Group(id, number, GroupWatermarks { floor, stable }))
             }
             RecentEntry::DAMAGED => Ok(RecentEntry::Damaged(ChunkKey::decode(body)?, body.u64()?)),
             _ => {
@@ -76,7 +76,7 @@ impl RecentEntry {
                     let place = get_place(body)?;
                     let crc = body.u32()?;
                     check_place(place, end)?;
-                    homes.push(Home { place, crc });
+                    homes.push(PagePointer { place, crc });
                 }
                 Ok(RecentEntry::Segment(homes))
             }
@@ -89,7 +89,7 @@ impl Segment {
     /// block on.
     fn unwritten(&self) -> (usize, &[super::Change]) {
         match self.stored == self.changes.len() {
-            true => (self.homes.len(), &[]),
+            true => (self.pointers.len(), &[]),
             false => {
                 let first = self.stored / CHANGES_PER_BLOCK;
                 (first, &self.changes[first * CHANGES_PER_BLOCK..])
@@ -98,32 +98,32 @@ impl Segment {
     }
 }
 
-impl Recent {
+impl RecentChanges {
     fn segments_mut(&mut self) -> impl Iterator<Item = &mut Segment> {
         self.sorted.iter_mut().chain([&mut self.open])
     }
 
     /// Returns the device blocks that the list of recent changes occupies.
     pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
-        let homes = self.segments().flat_map(|segment| &segment.homes);
+        let homes = self.segments().flat_map(|segment| &segment.pointers);
         homes.map(|home| home.place).chain(self.stale.iter().copied())
     }
 
     /// Returns the number of device blocks that the list of recent changes occupies.
     pub(crate) fn blocks(&self) -> u64 {
-        (self.segments().map(|segment| segment.homes.len()).sum::<usize>() + self.stale.len()) as u64
+        (self.segments().map(|segment| segment.pointers.len()).sum::<usize>() + self.stale.len()) as u64
     }
 
     /// Makes the next checkpoint rewrite each segment that has a device block satisfying `is_in_the_way`.
     pub(crate) fn rewrite(&mut self, is_in_the_way: impl Fn(u64) -> bool) {
         for segment in self.segments_mut() {
-            if segment.homes.iter().any(|home| is_in_the_way(home.place)) {
+            if segment.pointers.iter().any(|home| is_in_the_way(home.place)) {
                 segment.stored = 0;
             }
         }
     }
 
-    /// Returns the number of blocks that [`Recent::store`] would write.
+    /// Returns the number of blocks that [`RecentChanges::store`] would write.
     pub(crate) fn blocks_to_write(&self) -> usize {
         let blocks = |segment: &Segment| segment.unwritten().1.len().div_ceil(CHANGES_PER_BLOCK);
         self.segments().map(blocks).sum()
@@ -137,10 +137,10 @@ impl Recent {
         for segment in self.segments_mut() {
             let (first, changes) = segment.unwritten();
             let encoded: Vec<_> = changes.chunks(CHANGES_PER_BLOCK).map(encode_block).collect();
-            stale.extend(segment.homes.drain(first..).map(|home| home.place));
+            stale.extend(segment.pointers.drain(first..).map(|home| home.place));
             for (block, crc) in encoded {
                 let place = places.next().expect("a place for each block");
-                segment.homes.push(Home { place, crc });
+                segment.pointers.push(PagePointer { place, crc });
                 blocks.push((place, block));
             }
             segment.stored = segment.changes.len();
@@ -150,10 +150,10 @@ impl Recent {
     }
 
     /// Releases all device blocks of the list, so that the next checkpoint does not include it.
-    pub(crate) fn give_up_blocks(&mut self) {
+    pub(crate) fn release_blocks(&mut self) {
         self.stale = self.places().collect();
         self.segments_mut()
-            .for_each(|segment| (segment.homes, segment.stored) = (Vec::new(), 0));
+            .for_each(|segment| (segment.pointers, segment.stored) = (Vec::new(), 0));
     }
 
     /// Returns the list's device blocks that a starting checkpoint no longer uses, and resets `has_new_stable`.
@@ -162,7 +162,7 @@ impl Recent {
         std::mem::take(&mut self.stale)
     }
 
-    /// Returns the entries for the checkpoint's root; call it after [`Recent::store`]. Groups whose damage is not fully
+    /// Returns the entries for the checkpoint's root; call it after [`RecentChanges::store`]. Groups whose damage is not fully
     /// tracked are omitted.
     pub(crate) fn entries(&self) -> impl Iterator<Item = RecentEntry> {
         let groups = self
@@ -170,7 +170,7 @@ impl Recent {
             .iter()
             .map(|(id, number)| (*id, *number, self.groups[number]));
         let groups = groups.filter(|(.., group)| group.floor != Version::MAX);
-        let segments = self.segments().filter(|segment| !segment.homes.is_empty());
+        let segments = self.segments().filter(|segment| !segment.pointers.is_empty());
         groups
             .map(|(id, number, group)| RecentEntry::Group(id, number, group))
             .chain(
@@ -178,7 +178,7 @@ impl Recent {
                     .iter()
                     .map(|(key, pages)| RecentEntry::Damaged(*key, *pages)),
             )
-            .chain(segments.map(|segment| RecentEntry::Segment(segment.homes.clone())))
+            .chain(segments.map(|segment| RecentEntry::Segment(segment.pointers.clone())))
     }
 
     /// Returns the maximum total size in bytes of the list's root entries, given a header of `head_bytes` for each.
@@ -199,7 +199,7 @@ impl Recent {
             RecentEntry::Damaged(key, pages) => self.damaged.insert(key, pages).is_none(),
             RecentEntry::Segment(homes) => {
                 self.sorted.push_back(Segment {
-                    homes,
+                    pointers: homes,
                     ..Segment::default()
                 });
                 true
@@ -210,11 +210,11 @@ impl Recent {
     /// Fills the segments listed in the root from the loaded `blocks`. Returns `None` if a block is missing or corrupt.
     fn read(&mut self, mut blocks: impl Iterator<Item = Option<Bytes>>) -> Option<()> {
         for segment in &mut self.sorted {
-            for home in &segment.homes {
+            for home in &segment.pointers {
                 segment.changes.extend(decode_block(&blocks.next()??, *home)?);
             }
             segment.stored = segment.changes.len();
-            (segment.stored.div_ceil(CHANGES_PER_BLOCK) == segment.homes.len()).then_some(())?;
+            (segment.stored.div_ceil(CHANGES_PER_BLOCK) == segment.pointers.len()).then_some(())?;
             // A dropped replica's number must not be reused while the list still has its changes.
             let numbers = segment.changes.iter().map(|change| change.group.0);
             self.next_number = numbers.fold(self.next_number, u32::max);
@@ -226,14 +226,14 @@ impl Recent {
 }
 
 impl Index {
-    /// Restores the list of recent changes from the blocks read at its [places](Recent::places). Called after the root
+    /// Restores the list of recent changes from the blocks read at its [places](RecentChanges::places). Called after the root
     /// is loaded and before log replay. For a replica that the stored list does not cover, only later changes will be
     /// known.
     pub(crate) fn restore_recent(&mut self, blocks: impl Iterator<Item = Option<Bytes>>) {
         let recent = &mut self.recent;
         let is_read = recent.read(blocks).is_some();
         if !is_read {
-            recent.give_up_blocks();
+            recent.release_blocks();
             recent.sorted.clear();
         }
         for (id, replica) in self.replicas.iter().filter(|(_, one)| one.newest != Version::ZERO) {

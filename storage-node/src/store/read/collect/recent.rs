@@ -7,52 +7,58 @@ use cairn_proto::ids::Layer;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::ViewTable;
 
-use super::{CollectRequest, Listing, Stop};
+use super::{CollectRequest, Listing, StopReason};
 use crate::store::index::Index;
 use crate::store::index::chunk::ChunkKey;
-use crate::store::index::recent::{Change, ChangedChunk, Kind, newest_of, pages_mask};
+use crate::store::index::recent::{Change, ChangeKind, ChangedChunk, newest_of, pages_mask};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
 /// The recent changes of one chunk in one view.
 #[derive(Default)]
-struct News {
+struct ViewChanges {
     /// Bitmask of the pages whose state must be looked up in the index.
-    looks: u64,
-    /// Changes that fully describe what is new in the pages outside `looks`.
+    lookups: u64,
+    /// Changes that fully describe what is new in the pages outside `lookups`.
     exact: Vec<Change>,
 }
 
 impl Listing<'_> {
     /// Lists the changed blocks of all views, each under the view in which it was written. The list of recent changes
     /// must cover all versions above `request.above`.
-    pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
+    pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let chunks = request.from.chunk..=request.to.chunk;
         for changed in index.recent().changed(request.group, chunks, request.above) {
             let key = ChunkKey::lowest(request.group, changed.chunk);
             for (view, news) in by_view(index.views(request.group.volume), changed) {
-                self.list_news(index, request, key.in_layer(view), news)?;
+                self.list_changes(index, request, key.in_layer(view), news)?;
             }
         }
         Ok(())
     }
 
-    fn list_news(&mut self, index: &Index, request: &CollectRequest, key: ChunkKey, news: News) -> Result<(), Stop> {
+    fn list_changes(
+        &mut self,
+        index: &Index,
+        request: &CollectRequest,
+        key: ChunkKey,
+        news: ViewChanges,
+    ) -> Result<(), StopReason> {
         let chunk = key.chunk;
         let layer = key.layer;
-        let asked = request.blocks_in(key);
+        let requested = request.blocks_in(key);
         let cursor = |block| Cursor { chunk, layer, block };
         let exact = newest_of(news.exact);
         let mut page = 0;
         while page < PAGES_PER_CHUNK {
-            let rest = news.looks >> page;
+            let rest = news.lookups >> page;
             let pages = rest
                 .trailing_ones()
                 .max(rest.trailing_zeros())
                 .min(PAGES_PER_CHUNK - page);
             let start = page * PAGE_ENTRIES;
             let end = (page + pages) * PAGE_ENTRIES;
-            let start = start.max(asked.start);
-            let end = end.min(asked.end);
+            let start = start.max(requested.start);
+            let end = end.min(requested.end);
             page += pages;
             let Some(part) = BlockRange::new(chunk, start, end.saturating_sub(start)) else {
                 continue;
@@ -68,7 +74,7 @@ impl Listing<'_> {
                 .map_while(|(range, state)| Some((range.intersection(&part)?, *state)))
             {
                 if !self.push(Run { layer, range, state }) {
-                    return Err(Stop::Full(cursor(range.start())));
+                    return Err(StopReason::Full(cursor(range.start())));
                 }
             }
         }
@@ -78,25 +84,25 @@ impl Listing<'_> {
 
 /// Groups a chunk's recent changes by view. A change in a deleted view becomes an index lookup in the view that
 /// absorbed it, which may have overwritten those blocks.
-fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, News> {
-    let mut views: BTreeMap<Layer, News> = BTreeMap::new();
+fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, ViewChanges> {
+    let mut views: BTreeMap<Layer, ViewChanges> = BTreeMap::new();
     for (view, pages) in changed.damaged {
-        views.entry(view).or_default().looks |= pages;
+        views.entry(view).or_default().lookups |= pages;
     }
     let Some(changes) = changed.changes else {
         for view in table.views() {
-            views.entry(view.layer).or_default().looks = u64::MAX;
+            views.entry(view.layer).or_default().lookups = u64::MAX;
         }
         return views;
     };
     for change in changes {
         let owners = [table.view_of_layer(change.layer), table.view_of_version(change.version)];
-        if change.kind() != Kind::Look && owners == [Some(change.layer); 2] {
+        if change.kind() != ChangeKind::Lookup && owners == [Some(change.layer); 2] {
             views.entry(change.layer).or_default().exact.push(change);
             continue;
         }
         for view in owners.into_iter().flatten() {
-            views.entry(view).or_default().looks |= pages_mask(change.range());
+            views.entry(view).or_default().lookups |= pages_mask(change.range());
         }
     }
     views

@@ -8,10 +8,10 @@ use cairn_proto::block::Cursor;
 use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
-use super::{CollectRequest, Listing, Stop, Wanted};
+use super::{CollectRequest, ListFilter, Listing, StopReason};
 use crate::store::index::Index;
 use crate::store::index::chunk::{Chunk, ChunkKey};
-use crate::store::index::stack::Needs;
+use crate::store::index::stack::RequiredParts;
 use crate::store::limits::PAGE_ENTRIES;
 
 /// One layer of a chunk to list: the view under which its blocks are listed, its key, and its index.
@@ -19,7 +19,7 @@ type Source<'a> = (Layer, &'a ChunkKey, &'a Chunk);
 
 impl Listing<'_> {
     /// Lists the requested blocks chunk by chunk, resolving each chunk's layers to views.
-    pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
+    pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let mut next = Some(request.from.chunk);
         while let Some(chunk) = next.filter(|chunk| request.start_of(*chunk) < request.to) {
             let (found, needs) = index.next_chunk(ChunkKey::lowest(request.group, chunk), request.to.chunk);
@@ -40,8 +40,8 @@ impl Listing<'_> {
         request: &CollectRequest,
         key: ChunkKey,
         pages: u64,
-    ) -> Result<(), Stop> {
-        let mut needs = Needs::default();
+    ) -> Result<(), StopReason> {
+        let mut needs = RequiredParts::default();
         needs.add_leaves(index, key.all_layers());
         self.enter(
             index,
@@ -59,18 +59,22 @@ impl Listing<'_> {
 
     /// Stops the listing at `at` unless the chunk's leaves in `needs` are in memory. They stay pinned while the listing
     /// waits in this chunk.
-    fn enter(&mut self, index: &Index, needs: &Needs, at: Cursor) -> Result<(), Stop> {
+    fn enter(&mut self, index: &Index, needs: &RequiredParts, at: Cursor) -> Result<(), StopReason> {
         if self.at.is_none() {
             self.pins = needs.pins().collect();
         }
-        if let Err(missing) = index.has_all(needs) {
+        if let Err(missing) = index.check_resident(needs) {
             missing
-                .unknown
+                .parts
                 .into_iter()
-                .try_for_each(|part| self.lacks(at, part, 0))?;
-            return Err(Stop::Enough);
+                .try_for_each(|part| self.note_missing(at, part, 0))?;
+            return Err(StopReason::PrefetchLimit);
         }
-        if self.look() { Ok(()) } else { Err(Stop::Full(at)) }
+        if self.charge_page() {
+            Ok(())
+        } else {
+            Err(StopReason::Full(at))
+        }
     }
 
     /// Lists the bitmask `pages` of a chunk in one view. Each page is taken from the first of `sources` that has it.
@@ -80,7 +84,7 @@ impl Listing<'_> {
         request: &CollectRequest,
         sources: &[Source<'_>],
         mut pages: u64,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         let mut runs = Vec::new();
         for source @ (_, _, chunk) in sources {
             let mut own = chunk.mask() & pages;
@@ -96,10 +100,10 @@ impl Listing<'_> {
         }
         runs.sort_unstable_by_key(|(start, ..)| *start);
         for (start, end, (view, key, chunk)) in runs {
-            let asked = request.blocks_in(key.in_layer(view));
-            let blocks = start.max(asked.start)..end.min(asked.end);
+            let requested = request.blocks_in(key.in_layer(view));
+            let blocks = start.max(requested.start)..end.min(requested.end);
             if !blocks.is_empty() {
-                self.list_chunk(index, key, chunk, blocks, Wanted::of(index, request, view))?;
+                self.list_chunk(index, key, chunk, blocks, ListFilter::of(index, request, view))?;
             }
         }
         Ok(())

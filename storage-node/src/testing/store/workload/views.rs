@@ -1,8 +1,8 @@
 //! Extends the random workload with snapshots, deletions, rollbacks, and requests to all views.
 
-use cairn_proto::block::Apply;
+use cairn_proto::block::ApplyMode;
 use cairn_proto::ids::{Generation, Layer, Seq, Version};
-use cairn_proto::views::{Kept, StampedTable, ViewTable};
+use cairn_proto::views::{StampedTable, ViewTable, Visibility};
 
 use super::Workload;
 use crate::store::{Store, StoreRequest};
@@ -31,7 +31,7 @@ impl Workload {
         }
         if may_change_table && prng.chance(1, 4) {
             // Sometimes apply two changes at once, as if the store had missed a table.
-            let may_close = !store.pages_left(GROUP.volume) && table.can_close_spans();
+            let may_close = !store.has_dead_pages(GROUP.volume) && table.can_close_spans();
             let mut table = if may_close {
                 table.close_spans().expect("small numbers")
             } else {
@@ -40,9 +40,9 @@ impl Workload {
             if prng.chance(1, 4) {
                 table = self.change(prng, &table);
             }
-            return StoreRequest::Views {
+            return StoreRequest::SetViews {
                 volume: GROUP.volume,
-                whole: vec![(GROUP.index, table.last_cut())],
+                synced_through: vec![(GROUP.index, table.last_cut())],
                 table: StampedTable {
                     proof: Default::default(),
                     table,
@@ -55,9 +55,9 @@ impl Workload {
         let view = views[(prng.below(2 * views.len() as u64) as usize).min(views.len() - 1)];
         self.view = Some(view);
         if prng.chance(1, 6) {
-            let (chunk, start, count) = self.place(prng);
+            let (chunk, start, count) = self.pick_range(prng);
             let at = range(chunk, start, count);
-            let apply = Apply::Resync(Generation::new(self.generation + 1).expect("small numbers"));
+            let apply = ApplyMode::Resync(Generation::new(self.generation + 1).expect("small numbers"));
             return if prng.chance(1, 2) {
                 self.copy(prng, view.layer, at, apply)
             } else {
@@ -85,9 +85,9 @@ impl Workload {
     fn change(&mut self, prng: &mut Prng, table: &ViewTable) -> ViewTable {
         if let Some(closed) = table.uncommitted() {
             return match prng.chance(1, 2) {
-                true => table.give_up(),
+                true => table.abort_attempt(),
                 false => table
-                    .give_up()
+                    .abort_attempt()
                     .snapshot(table.head(), closed.cut)
                     .expect("it was closed so"),
             };
@@ -103,7 +103,7 @@ impl Workload {
             .iter()
             .rev()
             .skip(1)
-            .filter(|view| view.kept != Kept::No)
+            .filter(|view| view.visibility != Visibility::Hidden)
             .collect();
         let snapshot = snapshots
             .get(prng.below(snapshots.len().max(1) as u64) as usize)

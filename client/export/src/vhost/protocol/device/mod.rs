@@ -12,14 +12,14 @@ use cairn_proto::codec::Put;
 use cairn_proto::ids::{RingPosition, VolumeId};
 use slab::Slab;
 
-use self::requests::Taken;
+use self::requests::InFlightRequest;
 pub use self::requests::Token;
 use super::block::Disk;
+use super::inflight::{self, InflightRegion};
 use super::limits::{REGIONS_MAX, RINGS_MAX};
-use super::marks::{self, AllMarks};
 use super::memory::{GuestMemory, Memory};
-use super::message::{self, Header, Message, Violation};
-use super::ring::{Broken, Layout, Ring};
+use super::message::{self, Header, Message, ProtocolViolation};
+use super::ring::{Layout, Ring, RingError};
 
 const READ_ONLY: u64 = 1 << 5;
 const LOG_ALL: u64 = 1 << 26;
@@ -74,19 +74,19 @@ struct Queue {
     ring: Option<Ring>,
     is_broken: bool,
     /// Number of in-flight requests from this virtqueue.
-    open: usize,
+    in_flight: usize,
 }
 
 /// A control request whose reply is deferred. No further control messages are processed until it is answered.
 #[derive(Clone, Copy)]
-enum Awaited {
+enum DeferredReply {
     Config { offset: usize, bytes: usize },
     Stop(usize),
     Handover(usize),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Run {
+enum RunState {
     /// The virtqueues have never been started.
     None,
     /// The virtqueues have started, and the owner is claiming the volume.
@@ -103,7 +103,7 @@ enum Run {
 ///
 /// Inputs:
 /// - Control messages from the hypervisor, through `handle`, only while `wants_message` is true.
-/// - Guest notifications, through `kicked`.
+/// - Guest notifications, through `handle_kick`.
 /// - Results of volume operations, through `complete`.
 /// - Responses to its own actions, through `set_disk`, `serve` and `handed_over`.
 ///
@@ -117,7 +117,7 @@ enum Run {
 ///
 /// When the first ring becomes ready, the device emits `Action::Started`, and takes no requests until the owner has
 /// claimed the volume and called `serve`. A write then proceeds as follows:
-/// 1. The guest adds a descriptor chain to a ring and notifies the export. `kicked` starts polling that ring.
+/// 1. The guest adds a descriptor chain to a ring and notifies the export. `handle_kick` starts polling that ring.
 /// 2. `next_request` marks the request as in flight, copies its data, and returns a `Token` and a `VolumeOp`.
 /// 3. The owner executes the operation and passes the result to `complete`, which writes the status byte, adds the
 ///    request to the used ring and clears its mark.
@@ -132,19 +132,19 @@ pub struct Device<M> {
     /// Disk size in bytes that the hypervisor last read, or was last notified to reread.
     announced_bytes: Option<u64>,
     memory: GuestMemory<M>,
-    marks: Option<AllMarks<M>>,
+    inflight_region: Option<InflightRegion<M>>,
     queues: Vec<Queue>,
-    run: Run,
+    run: RunState,
     /// For each virtqueue that has stopped since the last start, the available index at which it stopped.
     stopped_at: [u16; RINGS_MAX],
-    awaited: Option<(Header, Awaited)>,
+    deferred: Option<(Header, DeferredReply)>,
     /// Bit set of the virtqueues that must be polled, because the guest may not send notifications for them.
     polled: u64,
     /// Bit set of the virtqueues with completions that have not been signalled to the guest yet.
-    answered: u64,
+    unsignalled: u64,
     /// Index of the virtqueue to check first for the next request (round-robin).
-    turn: u32,
-    taken: Slab<Taken>,
+    next_queue: u32,
+    in_flight: Slab<InFlightRequest>,
     held_bytes: u64,
     actions: VecDeque<Action>,
 }
@@ -159,15 +159,15 @@ impl<M: Memory> Device<M> {
             disk: None,
             announced_bytes: None,
             memory: GuestMemory::new(),
-            marks: None,
+            inflight_region: None,
             queues: (0..RINGS_MAX).map(|_| Queue::default()).collect(),
-            run: Run::None,
+            run: RunState::None,
             stopped_at: [0; RINGS_MAX],
-            awaited: None,
+            deferred: None,
             polled: 0,
-            answered: 0,
-            turn: 0,
-            taken: Slab::new(),
+            unsignalled: 0,
+            next_queue: 0,
+            in_flight: Slab::new(),
             held_bytes: 0,
             actions: VecDeque::new(),
         }
@@ -181,29 +181,29 @@ impl<M: Memory> Device<M> {
     /// Returns whether the hypervisor has negotiated protocol features but has not yet read the disk's configuration or
     /// started it. QEMU disconnects at that point if it wants more than [`RINGS_MAX`] virtqueues.
     pub fn is_unused(&self) -> bool {
-        self.protocol != 0 && self.announced_bytes.is_none() && self.awaited.is_none() && self.run == Run::None
+        self.protocol != 0 && self.announced_bytes.is_none() && self.deferred.is_none() && self.run == RunState::None
     }
 
     /// Returns whether the next control message may be passed to `handle`. False while a reply is deferred.
     pub fn wants_message(&self) -> bool {
-        self.awaited.is_none()
+        self.deferred.is_none()
     }
 
     /// Returns the id of the volume that this guest uses, or used with a previous export process. In the latter case
     /// the id comes from shared memory, which an untrusted hypervisor can forge.
     pub fn volume(&self) -> Option<VolumeId> {
         let known = self.disk.map(|disk| disk.volume);
-        known.or_else(|| self.marks.as_ref()?.volume())
+        known.or_else(|| self.inflight_region.as_ref()?.volume())
     }
 
     /// If no request is in flight, returns the position of the virtqueues and whether all of them are stopped. Returns
     /// `None` if requests are outstanding or serving has not begun.
-    pub fn at_rest(&self) -> Option<(Option<RingPosition>, bool)> {
+    pub fn idle_position(&self) -> Option<(Option<RingPosition>, bool)> {
         let mut rings = self.queues.iter().filter_map(|queue| queue.ring.as_ref());
         match self.run {
-            Run::Stopped(position) => Some((position, true)),
-            Run::Serving if self.is_idle() && !rings.any(Ring::has_inherited) => Some((self.position(), false)),
-            Run::None | Run::Starting | Run::Serving => None,
+            RunState::Stopped(position) => Some((position, true)),
+            RunState::Serving if self.is_idle() && !rings.any(Ring::has_inherited) => Some((self.position(), false)),
+            RunState::None | RunState::Starting | RunState::Serving => None,
         }
     }
 
@@ -228,7 +228,7 @@ impl<M: Memory> Device<M> {
     ///
     /// # Errors
     /// The message is invalid in the current state. The caller must close the connection.
-    pub fn handle(&mut self, header: Header, message: &Message, mappings: Vec<M>) -> Result<(), Violation> {
+    pub fn handle(&mut self, header: Header, message: &Message, mappings: Vec<M>) -> Result<(), ProtocolViolation> {
         assert!(self.wants_message(), "a reply is awaited");
         let read_only = if self.is_read_only { READ_ONLY } else { 0 };
         match *message {
@@ -237,15 +237,15 @@ impl<M: Memory> Device<M> {
             Message::GetQueueNum => self.reply(header, RINGS_MAX as u64),
             Message::GetMaxMemSlots => self.reply(header, REGIONS_MAX as u64),
             Message::GetVringBase(number) => {
-                self.awaited = Some((header, Awaited::Stop(number)));
-                self.kicked(number);
+                self.deferred = Some((header, DeferredReply::Stop(number)));
+                self.handle_kick(number);
             }
             Message::GetConfig { offset, bytes } => {
-                self.awaited = Some((header, Awaited::Config { offset, bytes }));
+                self.deferred = Some((header, DeferredReply::Config { offset, bytes }));
                 self.actions.extend(self.disk.is_none().then_some(Action::NeedDisk));
             }
             Message::GetInflightFd { rings, ring_size } => {
-                let bytes = marks::bytes_for(rings, ring_size);
+                let bytes = inflight::bytes_for(rings, ring_size);
                 let mut payload = Vec::new();
                 for number in [bytes, 0, u64::from(ring_size) << 16 | u64::from(rings)] {
                     payload.put_u64(number);
@@ -265,7 +265,7 @@ impl<M: Memory> Device<M> {
         Ok(())
     }
 
-    fn change(&mut self, message: &Message, mut mappings: Vec<M>) -> Result<(), Violation> {
+    fn change(&mut self, message: &Message, mut mappings: Vec<M>) -> Result<(), ProtocolViolation> {
         let mut mapping = || mappings.pop().expect("the driver maps each window");
         match *message {
             Message::SetFeatures(features) => {
@@ -282,7 +282,7 @@ impl<M: Memory> Device<M> {
             Message::RemMemReg(place) => self.memory.remove(place),
             Message::SetLogBase(_) => self.memory.log = Some(mapping()),
             Message::SetInflightFd { rings, ring_size, .. } => {
-                self.set_marks(AllMarks::new(mapping(), rings, ring_size))?;
+                self.set_inflight_region(InflightRegion::new(mapping(), rings, ring_size))?;
             }
             // These messages do not affect a running ring. QEMU resends the addresses when it enables the dirty log.
             Message::SetVringNum(number, size) => self.queues[number].size = size,
@@ -295,45 +295,51 @@ impl<M: Memory> Device<M> {
             }
             Message::SetVringEnable(number, is_enabled) => {
                 self.queues[number].is_enabled = is_enabled;
-                self.kicked(number);
+                self.handle_kick(number);
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn set_marks(&mut self, marks: AllMarks<M>) -> Result<(), Violation> {
+    fn set_inflight_region(&mut self, marks: InflightRegion<M>) -> Result<(), ProtocolViolation> {
         if self.queues.iter().any(|queue| queue.ring.is_some()) {
-            return Err(Violation(
+            return Err(ProtocolViolation(
                 "it replaces the memory for requests in flight while a ring runs",
             ));
         }
         if let Some(disk) = self.disk {
             if marks.volume().is_some_and(|volume| volume != disk.volume) {
-                return Err(Violation(
+                return Err(ProtocolViolation(
                     "its guest runs on another volume, which had this name before",
                 ));
             }
             // This cannot fail: the size of the memory was checked when the message was decoded.
-            let _ = marks.stamp(disk.volume);
+            let _ = marks.set_volume(disk.volume);
         }
-        self.marks = Some(marks);
+        self.inflight_region = Some(marks);
         Ok(())
     }
 
-    fn start_ring(&mut self, number: usize) -> Result<(), Violation> {
+    fn start_ring(&mut self, number: usize) -> Result<(), ProtocolViolation> {
         let queue = &mut self.queues[number];
         if queue.ring.is_none() {
             let size = queue.size;
             let addresses = queue.addresses.map(|at| self.memory.translate(at));
             let ([Some(descriptors), Some(used), Some(available)], 1..) = (addresses, size) else {
-                return Err(Violation(
+                return Err(ProtocolViolation(
                     "it starts a ring that has no size, or no place in shared memory. Give QEMU `-object \
                      memory-backend-memfd,id=m,size=SIZE,share=on -machine memory-backend=m`",
                 ));
             };
-            if self.marks.as_ref().is_some_and(|marks| !marks.covers(number, size)) {
-                return Err(Violation("a ring does not fit the memory for requests in flight"));
+            if self
+                .inflight_region
+                .as_ref()
+                .is_some_and(|marks| !marks.covers(number, size))
+            {
+                return Err(ProtocolViolation(
+                    "a ring does not fit the memory for requests in flight",
+                ));
             }
             let layout = Layout {
                 size,
@@ -342,20 +348,20 @@ impl<M: Memory> Device<M> {
                 used,
                 has_events: self.features & EVENT_IDX != 0,
             };
-            let marks = self.marks.as_ref().map(|marks| marks.of(number));
+            let marks = self.inflight_region.as_ref().map(|marks| marks.of(number));
             let ring = Ring::start(layout, queue.base, &self.memory, marks);
-            (queue.ring, queue.is_broken) = (Some(ring.map_err(|Broken(why)| Violation(why))?), false);
+            (queue.ring, queue.is_broken) = (Some(ring.map_err(|RingError(why)| ProtocolViolation(why))?), false);
             queue.is_enabled |= self.features & PROTOCOL_FEATURES == 0;
             self.actions.push_back(Action::Interrupt(number));
         }
-        self.kicked(number);
+        self.handle_kick(number);
         Ok(())
     }
 
     /// Sets the volume's id and size. Call this after opening the volume, and again whenever it grows.
     pub fn set_disk(&mut self, disk: Disk) {
-        if let (None, Some(marks)) = (self.disk, &self.marks) {
-            let _ = marks.stamp(disk.volume);
+        if let (None, Some(marks)) = (self.disk, &self.inflight_region) {
+            let _ = marks.set_volume(disk.volume);
         }
         self.disk = Some(disk);
         self.advance();
@@ -363,7 +369,7 @@ impl<M: Memory> Device<M> {
 
     /// Returns whether the hypervisor is waiting to read the disk's size.
     pub fn awaits_size(&self) -> bool {
-        matches!(self.awaited, Some((_, Awaited::Config { .. })))
+        matches!(self.deferred, Some((_, DeferredReply::Config { .. })))
     }
 
     /// Answers the hypervisor's pending configuration read with a possibly outdated size. Guest requests still wait
@@ -379,15 +385,15 @@ impl<M: Memory> Device<M> {
     /// Starts taking the guest's requests. Call this once the claim on the volume has succeeded or failed for good.
     /// Does nothing if the virtqueues have stopped in the meantime.
     pub fn serve(&mut self) {
-        if self.run == Run::Starting {
-            self.run = Run::Serving;
+        if self.run == RunState::Starting {
+            self.run = RunState::Serving;
             self.advance();
         }
     }
 
     /// Reports that [`Action::HandOver`] is complete, which releases the deferred reply to the hypervisor.
     pub fn handed_over(&mut self) {
-        if let Some((header, Awaited::Handover(number))) = self.awaited {
+        if let Some((header, DeferredReply::Handover(number))) = self.deferred {
             self.reply_stopped(header, number);
         }
     }
@@ -396,18 +402,18 @@ impl<M: Memory> Device<M> {
     /// possible.
     fn advance(&mut self) {
         let is_wanted = (0..RINGS_MAX).any(|number| self.may_take(number));
-        if is_wanted && matches!(self.run, Run::None | Run::Stopped(_)) {
-            (self.run, self.stopped_at) = (Run::Starting, [0; RINGS_MAX]);
+        if is_wanted && matches!(self.run, RunState::None | RunState::Stopped(_)) {
+            (self.run, self.stopped_at) = (RunState::Starting, [0; RINGS_MAX]);
             // The position is complete, because QEMU starts all its rings before it enables the first one.
             self.actions.push_back(Action::Started(self.position()));
         }
-        match (self.awaited, self.disk) {
-            (Some((_, Awaited::Config { .. })), Some(disk)) => self.reply_config(disk),
-            (Some((header, Awaited::Stop(number))), _) => self.stop_ring(header, number),
+        match (self.deferred, self.disk) {
+            (Some((_, DeferredReply::Config { .. })), Some(disk)) => self.reply_config(disk),
+            (Some((header, DeferredReply::Stop(number))), _) => self.stop_ring(header, number),
             _ => {}
         }
         // QEMU does not reread the size when it reconnects, and the volume may have grown in the meantime.
-        if let (Run::Serving, Some(disk)) = (self.run, self.disk)
+        if let (RunState::Serving, Some(disk)) = (self.run, self.disk)
             && self.announced_bytes.replace(disk.bytes) != Some(disk.bytes)
         {
             self.actions.push_back(Action::Notify(message::config_changed()));
@@ -418,8 +424,8 @@ impl<M: Memory> Device<M> {
     fn stop_ring(&mut self, header: Header, number: usize) {
         let is_migration = self.features & LOG_ALL != 0;
         // A migration must wait for the claim, because only a guest that holds the volume can hand it over.
-        let awaits_disk = is_migration && self.run == Run::Starting;
-        if self.queues[number].open > 0 || self.may_take(number) || awaits_disk {
+        let awaits_disk = is_migration && self.run == RunState::Starting;
+        if self.queues[number].in_flight > 0 || self.may_take(number) || awaits_disk {
             return;
         }
         self.signal();
@@ -429,11 +435,11 @@ impl<M: Memory> Device<M> {
             self.stopped_at[number] = queue.base;
         }
         let is_last = self.queues.iter().all(|queue| queue.ring.is_none());
-        if is_last && matches!(self.run, Run::Starting | Run::Serving) {
+        if is_last && matches!(self.run, RunState::Starting | RunState::Serving) {
             let position = self.position();
-            self.run = Run::Stopped(position);
+            self.run = RunState::Stopped(position);
             if is_migration {
-                self.awaited = Some((header, Awaited::Handover(number)));
+                self.deferred = Some((header, DeferredReply::Handover(number)));
                 return self.actions.push_back(Action::HandOver(position));
             }
         }
@@ -441,16 +447,16 @@ impl<M: Memory> Device<M> {
     }
 
     fn reply_config(&mut self, disk: Disk) {
-        if let Some((header, Awaited::Config { offset, bytes })) = self.awaited {
+        if let Some((header, DeferredReply::Config { offset, bytes })) = self.deferred {
             let mut payload = [offset as u32, bytes as u32, 0].map(u32::to_le_bytes).concat();
             payload.extend_from_slice(&disk.config()[offset..][..bytes]);
-            (self.awaited, self.announced_bytes) = (None, Some(disk.bytes));
+            (self.deferred, self.announced_bytes) = (None, Some(disk.bytes));
             self.actions.push_back(Action::Reply(header.reply(&payload)));
         }
     }
 
     fn reply_stopped(&mut self, header: Header, number: usize) {
-        self.awaited = None;
+        self.deferred = None;
         self.reply(header, u64::from(self.queues[number].base) << 32 | number as u64);
     }
 

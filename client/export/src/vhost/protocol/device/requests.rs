@@ -3,25 +3,25 @@
 
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
-use super::{Action, Awaited, Device, Run};
+use super::{Action, DeferredReply, Device, RunState};
 use crate::vhost::protocol::block::{self, Request, Status};
 use crate::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use crate::vhost::protocol::memory::Memory;
-use crate::vhost::protocol::ring::{Broken, Chain};
+use crate::vhost::protocol::ring::{Chain, RingError};
 
 /// Token that matches the result of a volume operation to the guest's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Token(pub usize);
 
 /// An in-flight guest request.
-pub(super) struct Taken {
+pub(super) struct InFlightRequest {
     ring: usize,
     chain: Chain,
     bytes: u64,
 }
 
 /// Iterates over the virtqueue indexes in the bit set `set`, starting at `first` and wrapping around.
-fn members(set: u64, first: u32) -> impl Iterator<Item = usize> {
+fn ring_indexes(set: u64, first: u32) -> impl Iterator<Item = usize> {
     let mut left = set.rotate_right(first);
     std::iter::from_fn(move || {
         let at = (left != 0).then(|| left.trailing_zeros())?;
@@ -32,25 +32,25 @@ fn members(set: u64, first: u32) -> impl Iterator<Item = usize> {
 
 impl<M: Memory> Device<M> {
     /// Handles a guest notification (kick) for virtqueue `number`. The queue is polled from now on, until
-    /// [`rest`](Self::rest) is called.
-    pub fn kicked(&mut self, number: usize) {
+    /// [`stop_polling`](Self::stop_polling) is called.
+    pub fn handle_kick(&mut self, number: usize) {
         if let Some(ring) = &self.queues[number].ring {
-            ring.want_kicks(&self.memory, false);
+            ring.set_kicks_enabled(&self.memory, false);
             self.polled |= 1 << number;
         }
     }
 
     /// Returns whether a polled virtqueue has a request that may be started now.
     pub fn has_requests(&self) -> bool {
-        self.has_room() && members(self.polled, 0).any(|number| self.has_more(number))
+        self.has_room() && ring_indexes(self.polled, 0).any(|number| self.has_more(number))
     }
 
     /// Re-enables guest notifications and stops polling empty virtqueues. Non-empty queues stay polled, so check
     /// [`has_requests`](Self::has_requests) after this call and after each completion.
-    pub fn rest(&mut self) {
-        for number in members(self.polled, 0) {
+    pub fn stop_polling(&mut self) {
+        for number in ring_indexes(self.polled, 0) {
             if let Some(ring) = &self.queues[number].ring {
-                ring.want_kicks(&self.memory, true);
+                ring.set_kicks_enabled(&self.memory, true);
             }
             if !self.has_more(number) {
                 self.polled &= !(1 << number);
@@ -65,11 +65,11 @@ impl<M: Memory> Device<M> {
 
     /// Returns whether no request is in flight.
     pub fn is_idle(&self) -> bool {
-        self.taken.is_empty()
+        self.in_flight.is_empty()
     }
 
     fn has_room(&self) -> bool {
-        self.run == Run::Serving && self.taken.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
+        self.run == RunState::Serving && self.in_flight.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
     }
 
     /// Returns whether requests may be taken from virtqueue `number`. A stopping queue yields only requests inherited
@@ -79,8 +79,8 @@ impl<M: Memory> Device<M> {
         let Some(ring) = queue.ring.as_ref().filter(|_| !queue.is_broken) else {
             return false;
         };
-        match self.awaited {
-            Some((_, Awaited::Stop(stopping))) if stopping == number => ring.has_inherited(),
+        match self.deferred {
+            Some((_, DeferredReply::Stop(stopping))) if stopping == number => ring.has_inherited(),
             _ => queue.is_enabled,
         }
     }
@@ -93,8 +93,9 @@ impl<M: Memory> Device<M> {
     /// Takes the next request, visiting the virtqueues round-robin. Returns `None` if no request can be started, or if
     /// the device has completed the request itself.
     pub fn next_request(&mut self) -> Option<(Token, VolumeOp)> {
-        let number = members(self.polled, self.turn).find(|number| self.has_room() && self.has_more(*number))?;
-        self.turn = (number as u32 + 1) % u64::BITS;
+        let number =
+            ring_indexes(self.polled, self.next_queue).find(|number| self.has_room() && self.has_more(*number))?;
+        self.next_queue = (number as u32 + 1) % u64::BITS;
         let request = self.take(number).unwrap_or_else(|why| {
             self.break_ring(number, why);
             None
@@ -105,9 +106,13 @@ impl<M: Memory> Device<M> {
         request
     }
 
-    fn take(&mut self, number: usize) -> Result<Option<(Token, VolumeOp)>, Broken> {
+    fn take(&mut self, number: usize) -> Result<Option<(Token, VolumeOp)>, RingError> {
         let ring = self.queues[number].ring.as_mut().expect("it has more");
-        let Some(chain) = ring.take(&self.memory, self.marks.as_ref().map(|marks| marks.of(number)))? else {
+        let Some(chain) = ring.take(
+            &self.memory,
+            self.inflight_region.as_ref().map(|marks| marks.of(number)),
+        )?
+        else {
             return Ok(None);
         };
         block::status_address(&chain)?;
@@ -121,7 +126,7 @@ impl<M: Memory> Device<M> {
             (Ok(_), _) => Err(Status::IoError),
             (Err(status), _) => Err(status),
         };
-        self.answer(number, &chain, outcome).map(|()| None)
+        self.finish_request(number, &chain, outcome).map(|()| None)
     }
 
     fn begin(&mut self, ring: usize, chain: Chain, op: &VolumeOp) -> Token {
@@ -130,23 +135,23 @@ impl<M: Memory> Device<M> {
             VolumeOp::Write { data, .. } => data.len() as u64,
             _ => 0,
         };
-        self.queues[ring].open += 1;
+        self.queues[ring].in_flight += 1;
         self.held_bytes += bytes;
-        Token(self.taken.insert(Taken { ring, chain, bytes }))
+        Token(self.in_flight.insert(InFlightRequest { ring, chain, bytes }))
     }
 
     /// Completes a guest request. Call [`signal`](Self::signal) after the last completion of a batch. Every error is
     /// reported as an I/O error, because virtio has no more specific code.
     pub fn complete(&mut self, token: Token, result: Result<VolumeReply, VolumeError>) {
-        let Taken { ring, chain, bytes } = self.taken.remove(token.0);
-        self.queues[ring].open -= 1;
+        let InFlightRequest { ring, chain, bytes } = self.in_flight.remove(token.0);
+        self.queues[ring].in_flight -= 1;
         self.held_bytes -= bytes;
         let outcome = match result {
             Ok(VolumeReply::Read(pieces)) => block::scatter(&self.memory, &chain, &pieces).map_err(Status::from),
             Ok(_) => Ok(0),
             Err(_) => Err(Status::IoError),
         };
-        if let Err(why) = self.answer(ring, &chain, outcome) {
+        if let Err(why) = self.finish_request(ring, &chain, outcome) {
             self.break_ring(ring, why);
         }
         self.check_stop();
@@ -154,18 +159,18 @@ impl<M: Memory> Device<M> {
 
     /// Writes a request's status and adds the request to the used ring. On success, `outcome` is the number of data
     /// bytes written to its buffers.
-    fn answer(&mut self, number: usize, chain: &Chain, outcome: Result<u32, Status>) -> Result<(), Broken> {
+    fn finish_request(&mut self, number: usize, chain: &Chain, outcome: Result<u32, Status>) -> Result<(), RingError> {
         let status = outcome.err().unwrap_or(Status::Done);
         self.memory.write(block::status_address(chain)?, &[status as u8])?;
-        self.answered |= 1 << number;
+        self.unsignalled |= 1 << number;
         let ring = self.queues[number].ring.as_mut().expect("a ring outlasts its requests");
-        let marks = self.marks.as_ref().map(|marks| marks.of(number));
-        ring.answer(&self.memory, marks, chain.head, outcome.unwrap_or(0) + 1)
+        let marks = self.inflight_region.as_ref().map(|marks| marks.of(number));
+        ring.complete(&self.memory, marks, chain.head, outcome.unwrap_or(0) + 1)
     }
 
     /// Emits one interrupt for each virtqueue that has new completions, unless the guest has suppressed interrupts.
     pub fn signal(&mut self) {
-        for number in members(std::mem::take(&mut self.answered), 0) {
+        for number in ring_indexes(std::mem::take(&mut self.unsignalled), 0) {
             let ring = self.queues[number].ring.as_mut();
             if ring.is_some_and(|ring| ring.wants_interrupt(&self.memory)) {
                 self.actions.push_back(Action::Interrupt(number));
@@ -173,14 +178,14 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    fn break_ring(&mut self, number: usize, Broken(why): Broken) {
+    fn break_ring(&mut self, number: usize, RingError(why): RingError) {
         if !std::mem::replace(&mut self.queues[number].is_broken, true) {
             self.actions.push_back(Action::Broken(number, why));
         }
     }
 
     fn check_stop(&mut self) {
-        if let Some((header, Awaited::Stop(number))) = self.awaited {
+        if let Some((header, DeferredReply::Stop(number))) = self.deferred {
             self.stop_ring(header, number);
         }
     }

@@ -1,0 +1,157 @@
+//! The cluster side of a mover job: adapts a snapshot as the source of a backup, or a volume as the target of a
+//! restore.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::Bytes;
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{Code, MetaClient, admin};
+use cairn_backup::{Error, ErrorKind, Extents, Sink, Source, Uuid, async_trait};
+use cairn_client::driver::OpenError;
+use cairn_client::volume::api::VolumeError;
+use cairn_client::{Changes, Volume};
+
+use crate::job_error::JobError;
+use crate::limits::IO_BOUND;
+use crate::stores::lock;
+
+pub(crate) struct VolumeAdapter<'a> {
+    meta: &'a MetaClient,
+    volume: &'a Volume,
+    bases: Mutex<BTreeMap<[u8; 16], Arc<Changes<'a>>>>,
+    /// The first error from the cluster. Kept here because the error that a backup run returns does not distinguish
+    /// cluster failures from store failures.
+    first_error: OnceLock<JobError>,
+}
+
+/// Returns the snapshots and bookmarks of a volume, excluding hidden ones.
+pub(crate) async fn snapshots_of(
+    meta: &MetaClient,
+    volume_id: u64,
+) -> Result<impl Iterator<Item = admin::Snapshot>, JobError> {
+    let all = meta.all_snapshots(VolumeSelector::id(volume_id)).await?;
+    Ok(all.snapshots.into_iter().filter(|it| !it.hidden))
+}
+
+impl<'a> VolumeAdapter<'a> {
+    pub(crate) fn new(meta: &'a MetaClient, volume: &'a Volume) -> VolumeAdapter<'a> {
+        VolumeAdapter {
+            meta,
+            volume,
+            bases: Mutex::default(),
+            first_error: OnceLock::new(),
+        }
+    }
+
+    /// Returns the root cause of `error`: the first cluster failure on this disk if there was one, and otherwise
+    /// `error` itself.
+    pub(crate) fn root_cause(&self, error: Error) -> JobError {
+        self.first_error.get().cloned().unwrap_or_else(|| error.into())
+    }
+
+    fn fail(&self, fault: JobError) -> Error {
+        Error::new(
+            ErrorKind::Failed,
+            self.first_error.get_or_init(|| fault).message.clone(),
+        )
+    }
+
+    /// Runs a volume operation with a timeout. Volume I/O waits forever while too few replicas respond, but a job must
+    /// not, because other jobs are waiting for its slot.
+    async fn with_timeout<T>(&self, operation: impl Future<Output = Result<T, VolumeError>>) -> Result<T, Error> {
+        let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
+            // The leader may have declared this mover dead. The next attempt finds out what state remains.
+            Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
+                (Code::Busy, error.to_string())
+            }
+            Ok(Err(error)) => (Code::JobFailed, error.to_string()),
+            Err(_) => (
+                Code::JobFailed,
+                "too few replicas answer: `cairn status` shows who is missing".to_string(),
+            ),
+        };
+        Err(self.fail(JobError::new(code, format!("`{}`: {why}", self.volume.name()))))
+    }
+
+    async fn name_of(&self, snapshot: Uuid) -> Result<Option<String>, JobError> {
+        let mut all = snapshots_of(self.meta, self.volume.id().0.0).await?;
+        let id = snapshot.to_string();
+        Ok(all.find(|it| it.id == id).map(|it| it.name))
+    }
+
+    /// Returns the handle for listing the blocks changed since `snapshot`. Returns `None` if no snapshot or bookmark
+    /// with that id exists, or if it is on another branch of the volume's history.
+    async fn changes_since(&self, snapshot: Uuid) -> Result<Option<Arc<Changes<'a>>>, JobError> {
+        if let Some(known) = lock(&self.bases).get(&snapshot.0) {
+            return Ok(Some(known.clone()));
+        }
+        let Some(name) = self.name_of(snapshot).await? else {
+            return Ok(None);
+        };
+        let changes = match self.volume.changes_since(&name).await {
+            Err(OpenError::NotFound(_) | OpenError::MarkUnusable(_)) => return Ok(None),
+            changes => Arc::new(changes?),
+        };
+        // A newer snapshot may have taken the name in the meantime, and a list relative to that one would miss changes
+        // (BK5).
+        if self.name_of(snapshot).await? != Some(name) {
+            return Ok(None);
+        }
+        lock(&self.bases).insert(snapshot.0, changes.clone());
+        Ok(Some(changes))
+    }
+}
+
+#[async_trait]
+impl Source for VolumeAdapter<'_> {
+    async fn has_base(&self, snapshot: Uuid) -> Result<bool, Error> {
+        Ok(self
+            .changes_since(snapshot)
+            .await
+            .map_err(|fault| self.fail(fault))?
+            .is_some())
+    }
+
+    async fn extents(&self, since: Option<Uuid>, range: Range<u64>) -> Result<Extents, Error> {
+        let offset = range.start;
+        let length = range.end - range.start;
+        let runs = match since {
+            None => self.with_timeout(self.volume.block_status(offset, length)).await?,
+            Some(since) => {
+                let changes = lock(&self.bases)
+                    .get(&since.0)
+                    .cloned()
+                    .expect("`has_base` has found it");
+                self.with_timeout(changes.list(offset, length)).await?
+            }
+        };
+        let mut ranges = Vec::new();
+        let mut end = offset;
+        for run in runs {
+            ranges.extend(run.data.then_some(end..end + run.length));
+            end += run.length;
+        }
+        Ok(Extents { ranges, end })
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, Error> {
+        let read = async {
+            match self.volume.read(range.start, (range.end - range.start) as u32).await {
+                Err(VolumeError::Damaged) => Ok(None),
+                other => other.map(Some),
+            }
+        };
+        self.with_timeout(read).await
+    }
+}
+
+#[async_trait]
+impl Sink for VolumeAdapter<'_> {
+    async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
+        self.with_timeout(self.volume.write(offset, data)).await
+    }
+}

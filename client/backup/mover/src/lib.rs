@@ -1,0 +1,52 @@
+//! The mover: a worker that receives backup and restore jobs from the metadata leader and runs them between the cluster
+//! and an object store. `cairn-backup` decides what is copied, and `cairn-stores` accesses the stores.
+//!
+//! Invariants:
+//!
+//! 1. The mover keeps no state on disk. A job may stop at any point, run twice, or run concurrently with its successor
+//!    (BK2).
+//! 2. The mover never creates or deletes a snapshot, and writes only to volumes that it has created itself.
+//! 3. A restore is an import: the leader gives the new volume its name once all data is durable, and otherwise deletes
+//!    it.
+//!
+//! Reading order: `scheduler` (main loop), `job` (retries and the final report), `backup`, `restore`, `maintenance` (jobs that
+//! need only the store), `adapter` (access to snapshots and volumes), `stores`.
+
+#![forbid(unsafe_code)]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "jobs wait for real clusters and stores in real time"
+)]
+
+mod adapter;
+mod backup;
+mod job;
+mod job_error;
+mod limits;
+mod maintenance;
+mod restore;
+mod scheduler;
+mod stores;
+
+use std::time::Duration;
+
+use cairn_api::MetaClient;
+use cairn_client::keys::Keks;
+pub use maintenance::{sweep, to_stored_backups, verify};
+pub use stores::Stores;
+
+/// Configuration of a mover, the worker that runs backup and restore jobs. Copies made with `clone` share their
+/// connections and stores.
+#[derive(Clone)]
+pub struct Mover {
+    /// Client for the metadata servers. Its credential must have the role `mover`.
+    pub meta: MetaClient,
+    /// Human-readable name of this mover.
+    pub name: String,
+    /// Key-encryption keys for opening backup stores and encrypted volumes.
+    pub keys: Keks,
+    /// The backup stores that this mover can access.
+    pub stores: Stores,
+    /// Interval at which a long backup commits its progress (BK7). `None` uses the default.
+    pub commit_interval: Option<Duration>,
+}

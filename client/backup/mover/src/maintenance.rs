@@ -1,0 +1,267 @@
+//! Jobs that need only the backup store: listing, deleting, verifying and sweeping (garbage collection). CLI commands
+//! that run without a cluster use this module too.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+use std::time::Instant;
+
+use cairn_api::admin::StoredBackup;
+use cairn_api::internal::{AnswerQueryRequest, CatalogQuery, FinishJobRequest, KnownSeries, MoverJob, SeriesDamage};
+use cairn_api::limits::DAMAGED_SERIES_MAX;
+use cairn_backup::{Backup, Catalog, Damage, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
+use cairn_stores::Remote;
+use futures_util::{StreamExt as _, stream};
+
+use crate::job_error::truncate;
+use crate::limits::{PAGE_BACKUPS, PAGE_TIME, SERIES_AT_ONCE};
+
+/// Converts the complete backups of `catalog` to API messages. `store` is the configured name of their store.
+pub fn to_stored_backups(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
+    let owner = &catalog.owner;
+    let entry = |backup: &Backup| StoredBackup {
+        store: store.to_string(),
+        series: catalog.series.to_string(),
+        volume: owner.name.clone(),
+        tenant: owner.tenant.clone(),
+        cluster_id: owner.cluster.to_string(),
+        volume_id: owner.volume.0,
+        name: backup.label.name.clone(),
+        taken_unix_ms: backup.label.taken_unix_ms,
+        size_bytes: backup.size_bytes,
+        data_bytes: backup.data_bytes,
+        lost_bytes: backup.lost_bytes,
+        damaged: backup.damaged,
+        written_by: backup.written_by.clone(),
+        schedule: backup.label.schedule.clone(),
+        consistency_group_id: backup.label.group.as_ref().map(|group| group.id.to_string()),
+    };
+    catalog.backups.iter().map(entry).collect()
+}
+
+pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<AnswerQueryRequest> {
+    let mut ids = select(store, &query.series).await?;
+    // Include the series that the cluster knows about, so that one that has vanished from the store is detected too
+    // (BK9).
+    let known = query.last_runs.keys().filter(|_| query.series.is_empty());
+    ids.extend(known.filter_map(|id| id.parse::<SeriesId>().ok()));
+    ids.retain(|id| id.to_string() > query.after);
+    ids.sort_by_cached_key(ToString::to_string);
+    ids.dedup();
+    let mut response = AnswerQueryRequest::default();
+    let began = Instant::now();
+    let last = ids.last().copied();
+    let series = |id: SeriesId| Series {
+        id,
+        confirmed: query.last_runs.get(&id.to_string()).and_then(|run| run.parse().ok()),
+    };
+    let mut catalogs = stream::iter(ids)
+        .map(|id| async move { (id, store.catalog(series(id)).await) })
+        .buffered(SERIES_AT_ONCE);
+    while let Some((id, catalog)) = catalogs.next().await {
+        match catalog {
+            Ok(Some(it)) if query.volume.is_empty() || it.owner.name == query.volume => {
+                response.backups.extend(to_stored_backups(&query.store, &it))
+            }
+            Ok(_) => {}
+            Err(error) if is_series_error(&error) => add_damage(&mut response.damage, id, "", &error),
+            Err(error) => return Err(error),
+        }
+        if Some(id) != last && (response.backups.len() >= PAGE_BACKUPS || began.elapsed() >= PAGE_TIME) {
+            response.next = Some(id.to_string());
+            break;
+        }
+    }
+    Ok(response)
+}
+
+pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+    match store
+        .delete(series_of(order)?, std::slice::from_ref(&order.backup))
+        .await
+    {
+        // The leader has seen this backup, so an earlier attempt must have deleted it.
+        Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+        deleted => deleted.map(|catalog| confirm(report, &catalog)),
+    }
+}
+
+/// Returns the backup series that a job covers, each with its volume's name if the cluster knows it. A job for the
+/// entire store also covers `known` series that have vanished from the store (BK9).
+async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
+    let listed = select(store, &order.series).await?.into_iter();
+    let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
+    for it in known {
+        let id = parse(&it.id)?;
+        let confirmed = it.last_run.parse().ok();
+        if all.get(&id).is_none_or(|(other, _)| other.confirmed < confirmed) {
+            all.insert(id, (Series { id, confirmed }, it.volume.as_str()));
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Reads and checks the backups selected by `order`, and records any damage so that the next backup uploads that data
+/// again (BK12). Also checks that the store contains the `known` series.
+///
+/// # Errors
+/// A store request fails, or damage is found. `report` then lists all the damage found.
+pub async fn verify(
+    store: &Store,
+    order: &MoverJob,
+    known: &[KnownSeries],
+    progress: &Progress,
+    report: &mut FinishJobRequest,
+) -> Result<()> {
+    let name = Some(order.backup.as_str()).filter(|name| !name.is_empty());
+    let mut verdict = Ok(());
+    for (series, volume) in targets(store, order, known).await? {
+        let checked = async {
+            let catalog = match catalog_of(store, series).await {
+                Err(error) if error.kind == ErrorKind::NotFound && order.series.is_empty() => return Ok(Ok(())),
+                catalog => catalog?,
+            };
+            let found = store.verify(&catalog, name, progress).await?;
+            let result = report.result.get_or_insert_default();
+            result.store_bytes += found.read_bytes;
+            result.lost_bytes += found.lost_bytes;
+            record_damage(store, series, &found.damage, report).await;
+            Ok(found.check())
+        };
+        let checked = checked.await;
+        verdict = verdict.and(checked.or_else(|error| skip_series_error(series.id, volume, error, report))?);
+    }
+    verdict
+}
+
+/// Garbage-collects the store: deletes objects that no backup has needed within the store's `grace` period. First
+/// extends the object locks if that is due (BK15).
+///
+/// # Errors
+/// As for [`verify`].
+pub async fn sweep(
+    store: &Store,
+    remote: &Remote,
+    order: &MoverJob,
+    known: &[KnownSeries],
+    report: &mut FinishJobRequest,
+) -> Result<()> {
+    // Extend the locks first, because this must happen even if the credentials do not allow deletion.
+    let mut verdict = remote.maintain(store).await;
+    let one = |(series, volume)| async move { (series, volume, store.sweep(series, remote.settings().grace).await) };
+    for some in targets(store, order, known).await?.chunks(SERIES_AT_ONCE) {
+        for (series, volume, swept) in futures_util::future::join_all(some.iter().copied().map(one)).await {
+            match swept {
+                Ok(swept) => {
+                    report.result.get_or_insert_default().store_bytes += swept.deleted_bytes;
+                    if let Some(why) = swept.skipped {
+                        append_note(report, format_args!("series {} was left alone: {why}", series.id));
+                    }
+                    record_damage(store, series, &swept.damage, report).await;
+                    if let Some(first) = swept.damage.first() {
+                        verdict = verdict.and(Err(Error::new(ErrorKind::Damaged, first.to_string())));
+                    }
+                }
+                Err(error) => verdict = verdict.and(skip_series_error(series.id, volume, error, report)?),
+            }
+        }
+    }
+    verdict
+}
+
+fn is_series_error(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat)
+}
+
+/// Sorts an error by scope, so that one bad series does not stop the job. An error that affects only series `id` is
+/// added to `report` and returned as `Ok(Err(_))`; any other is returned as `Err`.
+fn skip_series_error(
+    id: SeriesId,
+    volume: &str,
+    mut error: Error,
+    report: &mut FinishJobRequest,
+) -> Result<Result<()>> {
+    if error.kind == ErrorKind::StoreBehind && !volume.is_empty() {
+        (error.kind, error.what) = (
+            ErrorKind::Damaged,
+            format!("backups of `{volume}` are missing: {}", error.what),
+        );
+    }
+    if !is_series_error(&error) {
+        return Err(error);
+    }
+    add_damage(&mut report.damage, id, volume, &error);
+    Ok(Err(error))
+}
+
+async fn record_damage(store: &Store, series: Series, damage: &[Damage], report: &mut FinishJobRequest) {
+    let Some(first) = damage.first() else { return };
+    let volume = store
+        .catalog(series)
+        .await
+        .ok()
+        .flatten()
+        .map(|it| it.owner.name)
+        .unwrap_or_default();
+    add_damage(&mut report.damage, series.id, &volume, first);
+    if let Err(error) = store.record_damage(series, damage).await {
+        append_note(
+            report,
+            format_args!("back `{volume}` up with --full, because the damage can't be noted: {error}"),
+        );
+    }
+}
+
+pub(crate) fn add_damage(all: &mut Vec<SeriesDamage>, series: SeriesId, volume: &str, what: impl Display) {
+    if all.len() < DAMAGED_SERIES_MAX {
+        all.push(SeriesDamage {
+            series: series.to_string(),
+            volume: volume.to_string(),
+            message: truncate(what.to_string()),
+        });
+    }
+}
+
+/// Appends `text` to the note that is shown to the user with the job's result.
+pub(crate) fn append_note(report: &mut FinishJobRequest, text: impl Display) {
+    let note = &mut report.result.get_or_insert_default().note;
+    *note = Some(truncate(
+        note.take().map_or(text.to_string(), |old| format!("{old}; {text}")),
+    ));
+}
+
+pub(crate) fn confirm(report: &mut FinishJobRequest, catalog: &Catalog) {
+    (report.series, report.run) = (catalog.series.to_string(), catalog.run.to_string());
+}
+
+async fn select(store: &Store, series: &str) -> Result<Vec<SeriesId>> {
+    match series {
+        "" => store.series().await,
+        one => Ok(vec![parse(one)?]),
+    }
+}
+
+pub(crate) fn parse<T: FromStr>(id: &str) -> Result<T> {
+    id.parse().map_err(|_| {
+        Error::new(
+            ErrorKind::Usage,
+            format!("`{id}` is no id: see `cairn backup list --json`"),
+        )
+    })
+}
+
+pub(crate) fn series_of(order: &MoverJob) -> Result<Series> {
+    Ok(with_last_run(order, parse(&order.series)?))
+}
+
+pub(crate) fn with_last_run(order: &MoverJob, id: SeriesId) -> Series {
+    Series {
+        id,
+        confirmed: order.last_run.parse().ok(),
+    }
+}
+
+pub(crate) async fn catalog_of(store: &Store, series: Series) -> Result<Catalog> {
+    let missing = || Error::new(ErrorKind::NotFound, format!("series {} has no backup", series.id));
+    store.catalog(series).await?.ok_or_else(missing)
+}

@@ -1,0 +1,174 @@
+//! Restore jobs. A restore imports the backup into a new volume `NAME.restoring`, which the metadata leader renames on
+//! success and deletes on failure.
+
+use std::collections::BTreeMap;
+
+use cairn_api::admin::VolumeSelector;
+use cairn_api::internal::FinishJobRequest;
+use cairn_api::names::RESTORING;
+use cairn_api::{Code, MetaClient, admin};
+use cairn_backup::{Source as _, Store, VolumeInfo};
+use cairn_client::Volume;
+use cairn_proto::limits::SECTOR_BYTES;
+
+use crate::adapter::VolumeAdapter;
+use crate::backup::owner_of;
+use crate::job::Job;
+use crate::job_error::JobError;
+use crate::maintenance::{append_note, catalog_of, confirm, series_of};
+
+/// Restores a backup into a new volume. Also sends the job's report, because the volume must still be attached when the
+/// leader receives it.
+pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
+    let meta = &job.mover.meta;
+    let options = job.order.restore.clone().unwrap_or_default();
+    let series = series_of(&job.order)?;
+    let catalog = catalog_of(store, series).await?;
+    let mut reader = store
+        .reader(series.id, catalog.find(&job.order.backup)?, options.skip_damaged)
+        .await?;
+    let created = create(job, reader.volume(), &options, report).await?;
+    let volume = begin_import(job, &created).await?;
+    let disk = VolumeAdapter::new(meta, &volume);
+    let restored = reader
+        .restore(&disk, &job.progress)
+        .await
+        .map_err(|error| disk.root_cause(error))?;
+    let result = report.result.get_or_insert_default();
+    (result.volume_bytes, result.lost_bytes) = (restored.written_bytes, restored.zeroed.bytes);
+    result.store_bytes = job.progress.get().transferred_bytes;
+    if restored.zeroed.bytes > 0 {
+        append_note(
+            report,
+            format_args!("zeroes stand in the place of data at {}", restored.zeroed),
+        );
+    }
+    if options.take_over {
+        confirm(
+            report,
+            &store.take_over(series, &owner_of(job, created.id), None).await?,
+        );
+    }
+    job.send(&FinishJobRequest {
+        restored_volume_id: created.id,
+        ..report.clone()
+    })
+    .await
+}
+
+/// Returns the volume settings that a backup stores for its restore. Labels and schedules are omitted, so that a copy
+/// restored for a drill does not get backed up itself.
+pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
+    let all = [
+        ("replicas", volume.replicas.to_string()),
+        ("write_quorum", volume.write_quorum.to_string()),
+        ("allow_single_replica", volume.allow_single_replica.to_string()),
+        ("shared", volume.shared.to_string()),
+        ("on_full", volume.on_full().as_str_name().to_string()),
+        ("failure_domain", volume.failure_domain().as_str_name().to_string()),
+        ("profile", volume.profile().to_string()),
+        ("kek", volume.key.clone().unwrap_or_default().kek),
+    ];
+    all.into_iter().map(|(key, value)| (key.to_string(), value)).collect()
+}
+
+async fn create(
+    job: &Job,
+    old: &VolumeInfo,
+    options: &admin::RestoreOptions,
+    report: &mut FinishJobRequest,
+) -> Result<admin::Volume, JobError> {
+    let meta = &job.mover.meta;
+    let setting = |key: &str| old.settings.get(key).map_or("", String::as_str);
+    let old_kek = (old.encrypted && !options.decrypt).then(|| setting("kek").to_string());
+    let mut request = admin::CreateVolumeRequest {
+        name: format!("{}{RESTORING}", job.order.volume),
+        tenant: job.order.tenant.clone(),
+        size_bytes: old.size_bytes,
+        allow_single_replica: setting("allow_single_replica") == "true",
+        shared: setting("shared") == "true",
+        on_full: admin::OnFull::from_str_name(setting("on_full"))
+            .unwrap_or_default()
+            .into(),
+        kek: options.kek.clone().or(old_kek),
+        profile: options.profile.as_deref().unwrap_or(setting("profile")).to_string(),
+        ..Default::default()
+    };
+    delete_leftover(meta, &request.name).await?;
+    if !request.profile.is_empty() {
+        match meta.create_volume(request.clone()).await {
+            Err(error) if error.code == Code::ProfileNotFound && options.profile.is_none() => {}
+            result => return Ok(result?),
+        }
+        let profile = std::mem::take(&mut request.profile);
+        append_note(
+            report,
+            format_args!("this cluster has no profile `{profile}`, so the volume has none"),
+        );
+    }
+    request.replicas = setting("replicas").parse().unwrap_or_default();
+    request.write_quorum = setting("write_quorum").parse().unwrap_or_default();
+    request.set_failure_domain(admin::FailureDomain::from_str_name(setting("failure_domain")).unwrap_or_default());
+    meta.create_volume(request).await.map_err(|error| match error.code {
+        Code::NotEnoughDevices => JobError::new(error.code, format!("{}. Or restore with --profile.", error.message)),
+        // A concurrent attempt of this job has just created the volume.
+        Code::NameTaken => JobError::new(Code::Busy, error.message),
+        _ => error.into(),
+    })
+}
+
+/// Deletes the volume `name` if an earlier attempt left it behind. This is safe because the name was unused when the
+/// leader queued the job.
+async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), JobError> {
+    let volume = VolumeSelector::name(name);
+    let force = true;
+    match meta.delete_volume(admin::DeleteVolumeRequest { volume, force }).await {
+        Err(error) if error.code != Code::VolumeNotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Opens the new volume and marks it as being imported. From then on no guest can use it, and the leader deletes it if
+/// this client goes away.
+async fn begin_import(job: &Job, created: &admin::Volume) -> Result<Volume, JobError> {
+    let meta = &job.mover.meta;
+    let update = admin::UpdateVolumeRequest {
+        volume: VolumeSelector::id(created.id),
+        ..Default::default()
+    };
+    let disturbed = || JobError::new(Code::Busy, format!("somebody else has taken volume `{}`", created.name));
+    let failed = |error: cairn_api::ClientError| match error.code {
+        Code::VolumeNotFound | Code::StaleGeneration => disturbed(),
+        _ => error.into(),
+    };
+
+    let volume = job.start_client().await?.open(&created.name).await.map_err(|error| {
+        let mut fault = JobError::from(error);
+        if fault.code == Code::KeyUnavailable {
+            fault.message += ". Give the mover that key, or restore with --kek or --decrypt.";
+        }
+        fault
+    })?;
+    if volume.id().0.0 != created.id {
+        return Err(disturbed());
+    }
+    // The first operation attaches the volume.
+    let disk = VolumeAdapter::new(meta, &volume);
+    disk.extents(None, 0..SECTOR_BYTES as u64)
+        .await
+        .map_err(|error| disk.root_cause(error))?;
+    drop(disk);
+    let held = meta.get_volume(update.volume.clone().into()).await.map_err(failed)?;
+    // Check that no other guest has used the volume. A restore writes no zeroes, so that guest's data would remain.
+    let own = held
+        .attachment
+        .filter(|it| it.address == job.description() && held.guest_turn == created.guest_turn + 1);
+    let import = Some(admin::ImportStep {
+        client_id: own.ok_or_else(disturbed)?.client_id,
+        ..Default::default()
+    });
+    meta.update_volume(admin::UpdateVolumeRequest { import, ..update })
+        .await
+        .map_err(failed)?;
+    Ok(volume)
+}

@@ -1,0 +1,208 @@
+//! The mover's main loop. It reports job progress to the metadata leader, starts newly assigned jobs, and stops jobs
+//! that are no longer assigned to this mover.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use cairn_api::limits::JOBS_PER_MOVER_MAX;
+use cairn_api::{Code, admin, internal};
+use cairn_backup::Progress;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::job::Job;
+use crate::job_error::JobError;
+use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND, RATE_SAMPLES_MAX};
+use crate::{Mover, maintenance};
+
+impl Mover {
+    /// Runs jobs until `stop` completes, then stops them so that other movers can take them over. Requires a
+    /// multi-threaded tokio runtime.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let meta = self.meta.clone();
+        let mut work = JobScheduler {
+            mover: self,
+            id: u64::from_le_bytes(*cairn_trust::random()),
+            jobs: BTreeMap::new(),
+            queries: BTreeMap::new(),
+        };
+        tokio::select! {
+            never = work.poll_jobs() => match never {},
+            never = meta.watch() => match never {},
+            () = stop => {}
+        }
+        work.shut_down().await;
+    }
+
+    async fn handle_query(&self, query: &internal::CatalogQuery) {
+        let listed = timeout(QUERY_BOUND, async {
+            let place = self.stores.get(&query.store)?;
+            let store = place
+                .open_for_list(&self.keys, &query.store_id, query.as_of_unix_ms)
+                .await?;
+            Ok(maintenance::list(&store, query).await?)
+        });
+        let late = format!(
+            "store `{}` does not answer: see the log of mover {}",
+            query.store, self.name
+        );
+        let listed = listed.await.unwrap_or(Err(JobError::new(Code::StoreUnreachable, late)));
+        let mut response = listed.unwrap_or_else(|fault| internal::AnswerQueryRequest {
+            failure: Some(fault.into()),
+            ..Default::default()
+        });
+        response.id = query.id;
+        if let Err(error) = self.meta.answer_query(response).await {
+            tracing::warn!("can't send a list of backups: {error}");
+        }
+    }
+}
+
+struct JobScheduler {
+    mover: Mover,
+    id: u64,
+    /// Jobs by id. A stopped job stays listed until its thread has exited, so that it never runs twice in one process.
+    jobs: BTreeMap<u64, RunningJob>,
+    queries: BTreeMap<u64, JoinHandle<()>>,
+}
+
+struct RunningJob {
+    thread: JoinHandle<()>,
+    /// Cancellation handle: dropping this sender stops the job.
+    cancel: Option<oneshot::Sender<Infallible>>,
+    progress: Arc<Progress>,
+    /// Recent progress samples for computing rates: time, bytes done, and bytes transferred.
+    samples: VecDeque<(Instant, u64, u64)>,
+}
+
+impl JobScheduler {
+    async fn poll_jobs(&mut self) -> Infallible {
+        let mut complaint = None;
+        loop {
+            let request = self.build_report();
+            let pause = sleep(CALL_INTERVAL_MIN);
+            match self.mover.meta.attend(request).await {
+                Ok(response) => {
+                    complaint = None;
+                    self.apply(response);
+                    pause.await;
+                }
+                Err(error) => {
+                    if complaint.replace(error.code) != Some(error.code) {
+                        tracing::warn!("can't ask for jobs: {error}");
+                    }
+                    sleep(CALL_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Builds the next progress report, and removes finished jobs. No other place may remove them, or this could
+    /// happen:
+    /// 1. The leader sends a response that lists a job.
+    /// 2. The job finishes and is removed.
+    /// 3. The response arrives and starts the job again.
+    fn build_report(&mut self) -> internal::AttendRequest {
+        self.jobs.retain(|_, job| !job.thread.is_finished());
+        self.queries.retain(|_, thread| !thread.is_finished());
+        metrics::gauge!("cairn_mover_jobs").set(self.jobs.len() as f64);
+        self.mover.stores.count_traffic();
+        internal::AttendRequest {
+            mover: self.id,
+            host: self.mover.name.clone(),
+            stores: self.mover.stores.names(),
+            jobs: self.jobs.iter_mut().map(|(id, job)| (*id, job.report())).collect(),
+            queries: self.queries.keys().copied().collect(),
+            leaving: false,
+            version: cairn_api::version().to_string(),
+        }
+    }
+
+    fn apply(&mut self, response: internal::AttendResponse) {
+        for (id, job) in &mut self.jobs {
+            job.cancel.take_if(|_| response.jobs.iter().all(|it| it.id != *id));
+        }
+        for order in response.jobs {
+            if self.jobs.len() < JOBS_PER_MOVER_MAX && !self.jobs.contains_key(&order.id) {
+                self.start(order);
+            }
+        }
+        for query in response.queries {
+            if self.queries.len() < QUERIES_MAX && !self.queries.contains_key(&query.id) {
+                let id = query.id;
+                let mover = self.mover.clone();
+                self.queries
+                    .extend(spawn(async move || mover.handle_query(&query).await).map(|thread| (id, thread)));
+            }
+        }
+    }
+
+    fn start(&mut self, order: internal::MoverJob) {
+        let id = order.id;
+        let (wanted, unwanted) = oneshot::channel();
+        let job = Job::new(self.mover.clone(), self.id, order);
+        let progress = job.progress.clone();
+        if let Some(thread) = spawn(async move || job.run(unwanted).await) {
+            self.jobs.insert(
+                id,
+                RunningJob {
+                    thread,
+                    cancel: Some(wanted),
+                    progress,
+                    samples: VecDeque::new(),
+                },
+            );
+        }
+    }
+
+    async fn shut_down(mut self) {
+        self.apply(internal::AttendResponse::default());
+        let began = Instant::now();
+        while !self.build_report().jobs.is_empty() && began.elapsed() < LEAVE_BOUND {
+            sleep(CALL_INTERVAL_MIN).await;
+        }
+        let final_report = internal::AttendRequest {
+            leaving: true,
+            ..self.build_report()
+        };
+        // Without this notice, other movers must wait for the lease to expire.
+        let _ = timeout(LEAVE_BOUND, self.mover.meta.attend(final_report)).await;
+    }
+}
+
+impl RunningJob {
+    fn report(&mut self) -> admin::JobProgress {
+        let now = self.progress.get();
+        if self.samples.len() == RATE_SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples
+            .push_back((Instant::now(), now.done_bytes, now.transferred_bytes));
+        let (since, done, transferred) = self.samples[0];
+        let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / since.elapsed().as_secs_f64()) as u64;
+        admin::JobProgress {
+            phase: now.phase.name().to_string(),
+            done_bytes: now.done_bytes,
+            total_bytes: now.total_bytes,
+            bytes_per_second: rate(now.transferred_bytes, transferred),
+            seconds_left: now
+                .total_bytes
+                .saturating_sub(now.done_bytes)
+                .checked_div(rate(now.done_bytes, done)),
+        }
+    }
+}
+
+/// Runs `work` on a dedicated thread. Jobs compress and encrypt, so on the runtime's workers they would delay the
+/// reports that renew their leases.
+fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
+    let runtime = tokio::runtime::Handle::current();
+    let thread = std::thread::Builder::new().name("cairn-job".into());
+    let spawned = thread.spawn(move || runtime.block_on(work()));
+    spawned
+        .inspect_err(|error| tracing::error!("can't start a thread: {error}"))
+        .ok()
+}

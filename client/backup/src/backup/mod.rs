@@ -1,0 +1,295 @@
+//! Backs up a snapshot to an object store. A backup takes one run (one committed change to the series), or several if
+//! it takes long. `plan` decides which blocks to read, and `copy` reads and uploads them.
+
+mod copy;
+mod plan;
+
+use cairn_proto::limits::VOLUME_BYTES_MAX;
+use cairn_proto::planted::Planted;
+
+use self::copy::Copier;
+use crate::fetch::{Lister, SeriesFolder};
+use crate::format::manifest::Manifest;
+use crate::format::names::{Item, ObjectId};
+use crate::format::seal::{Kind, Sealer};
+use crate::limits::{DAMAGED_OBJECTS_MAX, SETTINGS_MAX};
+use crate::store::{check_texts, unsuitable_store};
+use crate::{
+    Backup, Catalog, Error, ErrorKind, Label, Owner, Phase, Progress, Result, Retention, RunId, Series, Source, Store,
+    UnfinishedBackup, VolumeInfo,
+};
+
+/// Parameters for backing up one snapshot.
+#[derive(Clone, Debug)]
+pub struct BackupRequest {
+    /// The series (all backups of one volume in the store) to add the backup to.
+    pub series: Series,
+    /// The volume being backed up. It must own the series, unless the series is new.
+    pub owner: Owner,
+    /// Name of the backup and identity of its snapshot.
+    pub label: Label,
+    /// Size and settings of the volume at the time of the snapshot.
+    pub volume: VolumeInfo,
+    /// Whether to make a full backup, which shares no objects with other backups. A full backup is allowed even if the
+    /// store lacks the series' last confirmed run.
+    pub full: bool,
+    /// Retention policy for older backups of the same schedule. `None` keeps them all.
+    pub retention: Option<Retention>,
+}
+
+/// Result of a backup that has completed and been confirmed in the store.
+#[derive(Clone, Debug)]
+pub struct BackupOutcome {
+    /// The series' new catalog, which lists the backup.
+    pub catalog: Catalog,
+    /// The backup's entry in the catalog.
+    pub backup: Backup,
+    /// Names of the older backups that the retention policy has dropped.
+    pub dropped: Vec<String>,
+    /// Whether no list of changed blocks was available, so that the volume was compared with an older backup by hashes
+    /// (BK5).
+    pub compared: bool,
+}
+
+impl Store {
+    /// Backs up a snapshot. Repeating the same request resumes an interrupted backup, or confirms a complete one again.
+    ///
+    /// # Errors
+    /// [`ErrorKind::TakenOver`], [`ErrorKind::StoreBehind`], [`ErrorKind::Superseded`]; [`ErrorKind::Exists`] if a
+    /// backup of another snapshot has the same name. After any error the backup may or may not be listed.
+    pub async fn backup(
+        &self,
+        request: &BackupRequest,
+        source: &dyn Source,
+        progress: &Progress,
+    ) -> Result<BackupOutcome> {
+        request.check()?;
+        let job = Job {
+            folder: self.folder(request.series.id),
+            request,
+            source,
+            progress,
+        };
+        let mut committed = None::<UnfinishedBackup>;
+        let mut compared = false;
+        loop {
+            let own = committed.map(|unfinished| unfinished.run);
+            let admit = |parent: Option<&Catalog>| job.check_parent(parent, own);
+            let mut catalog = job
+                .folder
+                .begin(own.or(request.series.confirmed), request.full && own.is_none(), &admit)
+                .await?;
+            catalog.owner = request.owner.clone();
+            let mut dropped = Vec::new();
+            if request.listed_in(&catalog).is_some() {
+                job.folder.commit(&mut catalog).await?;
+            } else {
+                let mut draft = job.draft(&catalog).await?;
+                compared |=
+                    draft.state.cursor == 0 && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
+                let is_complete = Copier::new(job, &catalog).copy(&mut draft).await?;
+                dropped = job.commit(&mut catalog, draft, is_complete).await?;
+            }
+            if let Some(backup) = request.listed_in(&catalog).cloned() {
+                return Ok(BackupOutcome {
+                    catalog,
+                    backup,
+                    dropped,
+                    compared,
+                });
+            }
+            if catalog.unfinished.map(|now| now.cursor) <= committed.map(|before| before.cursor) {
+                return Err(unsuitable_store("does not return what was just put"));
+            }
+            committed = catalog.unfinished;
+        }
+    }
+}
+
+impl BackupRequest {
+    fn check(&self) -> Result<()> {
+        let BackupRequest {
+            owner, label, volume, ..
+        } = self;
+        if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len() > SETTINGS_MAX {
+            let what = format!("a backup holds at most {VOLUME_BYTES_MAX} bytes and {SETTINGS_MAX} settings");
+            return Err(Error::new(ErrorKind::Usage, what));
+        }
+        check_texts(volume.settings.keys().chain(volume.settings.values()))?;
+        check_texts(
+            owner
+                .tenant
+                .iter()
+                .chain(&label.schedule)
+                .chain([&owner.name, &label.name]),
+        )
+    }
+
+    fn listed_in<'a>(&self, catalog: &'a Catalog) -> Option<&'a Backup> {
+        let is_this = |label: &Label| label.name == self.label.name && label.snapshot == self.label.snapshot;
+        catalog.backups.iter().find(|backup| is_this(&backup.label))
+    }
+}
+
+/// Context shared by all runs of one backup.
+#[derive(Clone, Copy)]
+struct Job<'a> {
+    folder: SeriesFolder<'a>,
+    request: &'a BackupRequest,
+    source: &'a dyn Source,
+    progress: &'a Progress,
+}
+
+/// The manifest of a backup in progress, which is updated section by section from an older snapshot to the new one.
+struct Draft {
+    manifest: Manifest,
+    state: UnfinishedBackup,
+    /// Whether the manifest may still reference objects that are known to be damaged.
+    is_suspect: bool,
+}
+
+impl Job<'_> {
+    /// Checks that this backup may build on the catalog `parent`. `own` is this job's previous run; if another run has
+    /// come in between, the job has been superseded.
+    fn check_parent(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
+        let request = self.request;
+        let mut catalog = parent.cloned().unwrap_or_default();
+        let Owner {
+            cluster, volume, name, ..
+        } = &catalog.owner;
+        let is_owner = parent.is_none() || (*cluster, *volume) == (request.owner.cluster, request.owner.volume);
+        if !is_owner && !self.folder.store.has_bug(Planted::OwnerNotChecked) {
+            let what = format!(
+                "volume {name} of cluster {cluster} has taken over series {}",
+                catalog.series
+            );
+            return Err(Error::with_code(ErrorKind::TakenOver, what)
+                .hint("Stop the backups of this volume, or send them to another store."));
+        }
+        if own.is_some_and(|own| own != catalog.run) {
+            return Err(self.folder.superseded());
+        }
+        if request.listed_in(&catalog).is_none() {
+            catalog.owner = request.owner.clone();
+            catalog.add(
+                Backup {
+                    label: request.label.clone(),
+                    ..Backup::default()
+                },
+                request.retention,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Chooses the manifest in the parent catalog to build on (BK4), and describes which snapshots its content
+    /// reflects. `None` means start from scratch.
+    fn origin(self, catalog: &Catalog, fresh: UnfinishedBackup) -> Option<UnfinishedBackup> {
+        let resumes = |unfinished: &UnfinishedBackup| {
+            let is_same = unfinished.snapshot == fresh.snapshot;
+            (is_same || self.folder.store.has_bug(Planted::ResumeNewerSnapshot)) && (unfinished.full || !fresh.full)
+        };
+        let (run, base) = match (catalog.unfinished, catalog.adopted) {
+            (Some(unfinished), _) if resumes(&unfinished) => return Some(unfinished),
+            _ if fresh.full => return None,
+            // An unfinished backup of another snapshot mixes two snapshots, so no list of changes applies to it (BK7).
+            (Some(unfinished), _) => (unfinished.run, None),
+            (None, Some(adopted)) => (adopted.run, Some(adopted.bookmark)),
+            (None, None) => catalog
+                .backups
+                .last()
+                .map(|last| (last.run, Some(last.label.snapshot)))?,
+        };
+        Some(UnfinishedBackup { run, base, ..fresh })
+    }
+
+    async fn draft(self, catalog: &Catalog) -> Result<Draft> {
+        let store = self.folder.store;
+        let volume = &self.request.volume;
+        let fresh = UnfinishedBackup {
+            snapshot: self.request.label.snapshot,
+            run: catalog.run,
+            full: self.request.full,
+            ..UnfinishedBackup::default()
+        };
+        let mut draft = Draft {
+            manifest: Manifest {
+                volume: volume.clone(),
+                ..Manifest::default()
+            },
+            state: fresh,
+            is_suspect: false,
+        };
+        let mut origin = self.origin(catalog, fresh);
+        if store.has_bug(Planted::BaseNotFromParent) && catalog.unfinished.is_none() {
+            origin = self.any_manifest().await?.map(|run| UnfinishedBackup { run, ..fresh });
+        }
+        let Some(mut origin) = origin else { return Ok(draft) };
+        let predates_damage = catalog.damaged.values().any(|recorded| origin.run < *recorded);
+        if predates_damage && catalog.damaged.len() == DAMAGED_OBJECTS_MAX {
+            return Ok(draft);
+        }
+        let Ok((older, _)) = self.folder.manifest(origin.run).await? else {
+            return Ok(draft);
+        };
+        if let Some(base) = origin.base {
+            let is_usable = self.source.has_base(base).await? || store.has_bug(Planted::BaseByAnyBookmark);
+            // If a rollback has shrunk the volume, the list of changes does not cover the part that was cut off.
+            origin.base = (is_usable && older.volume.size_bytes <= volume.size_bytes).then_some(base);
+        }
+        draft.manifest.sections = older.sections;
+        draft.manifest.sections.retain(|number, _| *number < volume.sections());
+        draft.state = UnfinishedBackup {
+            run: catalog.run,
+            ..origin
+        };
+        draft.is_suspect = predates_damage || (catalog.unfinished.is_some() && !catalog.damaged.is_empty());
+        Ok(draft)
+    }
+
+    /// Returns the run of an arbitrary manifest in the series. Used only by a deliberately planted bug in tests.
+    async fn any_manifest(self) -> Result<Option<RunId>> {
+        let mut listing = Lister::new(&*self.folder.store.objects, "", None);
+        while let Some(object) = listing.next().await? {
+            if let Some(id) = ObjectId::from_name(self.folder.series, &object.name)
+                && id.item == Item::Manifest
+            {
+                return Ok(Some(id.run));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Uploads the manifest and then the catalog. Returns the names of the backups that retention has dropped.
+    async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
+        let store = self.folder.store;
+        let manifest = &draft.manifest;
+        let mut dropped = Vec::new();
+        if is_complete {
+            let size_bytes = manifest.volume.size_bytes;
+            self.progress.enter(Phase::Committing, size_bytes, size_bytes);
+            let backup = Backup {
+                label: self.request.label.clone(),
+                run: catalog.run,
+                size_bytes,
+                encrypted: manifest.volume.encrypted,
+                data_bytes: manifest.data_bytes(),
+                lost_bytes: manifest.lost_bytes(),
+                uploaded_bytes: draft.state.uploaded_bytes,
+                damaged: false,
+                written_by: store.version.filter(|_| catalog.records_writers()).map(str::to_string),
+            };
+            dropped = catalog.add(backup, self.request.retention)?;
+        } else {
+            catalog.unfinished = Some(draft.state);
+        }
+        if store.has_bug(Planted::CatalogFirst) {
+            self.folder.commit(catalog).await?;
+        }
+        let name = catalog.run.object(Item::Manifest).name(catalog.series);
+        let bytes = Sealer::new(store.key.object_key(&name)).finish(Kind::Manifest, manifest);
+        store.objects.put(&name, bytes).await?;
+        self.folder.commit(catalog).await?;
+        Ok(dropped)
+    }
+}

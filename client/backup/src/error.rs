@@ -1,0 +1,116 @@
+//! The error type of backup, restore and maintenance jobs.
+
+use std::fmt::Display;
+
+use crate::limits::{FORMAT, SHOWN_MAX};
+
+/// Result type used throughout this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Category of a backup job's failure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ErrorKind {
+    /// A failure that fits no other category.
+    Failed,
+    /// The request is invalid.
+    Usage,
+    /// The series or backup does not exist.
+    NotFound,
+    /// The name is already in use, or the location for a new store is not empty.
+    Exists,
+    /// The store or the volume did not respond.
+    Unreachable,
+    /// The operation is not possible in the current state.
+    Refused,
+    /// The location holds no store, or a different store than expected (BK9).
+    StoreMissing,
+    /// The series' log in the store lacks a run that is known to have been confirmed, so the store has lost data (BK9).
+    StoreBehind,
+    /// None of the available key-encryption keys opens the store.
+    WrongKek,
+    /// The data was written by a newer version of Cairn, in a format that this version cannot read.
+    NewerFormat,
+    /// The backup series now belongs to another volume (BK14).
+    TakenOver,
+    /// A run with a higher id has started on the same series and supersedes this one (BK2).
+    Superseded,
+    /// An object is missing, modified, truncated or swapped, or a backup has lost blocks.
+    Damaged,
+    /// The store rejected the credentials.
+    Denied,
+}
+
+impl ErrorKind {
+    /// Returns the stable, machine-readable name of this error kind.
+    pub fn name(self) -> &'static str {
+        match self {
+            ErrorKind::Failed => "failed",
+            ErrorKind::Usage => "usage",
+            ErrorKind::NotFound => "not-found",
+            ErrorKind::Exists => "exists",
+            ErrorKind::Unreachable => "unreachable",
+            ErrorKind::Refused => "refused",
+            ErrorKind::StoreMissing => "store-missing",
+            ErrorKind::StoreBehind => "store-behind",
+            ErrorKind::WrongKek => "wrong-kek",
+            ErrorKind::NewerFormat => "newer-format",
+            ErrorKind::TakenOver => "series-taken-over",
+            ErrorKind::Superseded => "overtaken",
+            ErrorKind::Damaged => "backup-damaged",
+            ErrorKind::Denied => "denied",
+        }
+    }
+}
+
+/// Error from a backup, restore or maintenance job.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{what}")]
+pub struct Error {
+    /// Machine-readable category of the error.
+    pub kind: ErrorKind,
+    /// Human-readable description of the failure and the object that it concerns.
+    pub what: String,
+    /// Suggested next step for the user, if any.
+    pub hint: Option<String>,
+}
+
+impl Error {
+    /// Creates an error without a hint.
+    pub fn new(kind: ErrorKind, what: impl Into<String>) -> Error {
+        Error {
+            kind,
+            what: what.into(),
+            hint: None,
+        }
+    }
+
+    /// Adds a suggested next step for the user.
+    pub fn hint(mut self, hint: impl Into<String>) -> Error {
+        self.hint = Some(hint.into());
+        self
+    }
+
+    /// Creates an error whose message includes the name of its kind, so that users can look it up in the guide.
+    pub(crate) fn with_code(kind: ErrorKind, what: impl Display) -> Error {
+        Error::new(kind, format!("{what} ({})", kind.name()))
+    }
+
+    pub(crate) fn newer_format(object: &str, format: u64) -> Error {
+        let what = format!("{object} has format {format}, and this version of Cairn reads up to format {FORMAT}");
+        Error::new(ErrorKind::NewerFormat, what)
+            .hint(format!("Upgrade to a version with feature level {format} or higher."))
+    }
+}
+
+/// Joins the first few `items` for an error message, appending "and more" if some are omitted.
+pub(crate) fn join_truncated(items: impl IntoIterator<Item = impl Display>) -> String {
+    let mut shown: Vec<String> = items
+        .into_iter()
+        .take(SHOWN_MAX + 1)
+        .map(|item| item.to_string())
+        .collect();
+    if let Some(further) = shown.get_mut(SHOWN_MAX) {
+        *further = "and more".to_string();
+    }
+    shown.join(", ")
+}

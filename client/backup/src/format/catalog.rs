@@ -1,0 +1,262 @@
+//! The catalog object, which lists all backups of a series (one volume's backups in one store). Each run that changes
+//! the series writes a new catalog.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::codec::{Put, Reader};
+use cairn_proto::ids::{ClusterId, VolumeId};
+use cairn_proto::level::Level;
+
+use super::names::{ObjectId, RunId, SeriesId, Uuid};
+use super::{FormatResult, Record, ensure, put_pairs, take_pairs};
+use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
+
+/// The list of all backups of one volume in a store (a series), as written by one run. Every change to the series
+/// writes a new catalog.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Catalog {
+    /// Id of the backup series that this catalog describes.
+    pub series: SeriesId,
+    /// Id of the run that wrote this catalog.
+    pub run: RunId,
+    /// The volume that is allowed to add backups to the series (BK14).
+    pub owner: Owner,
+    /// The complete backups, in the order in which they were added.
+    pub backups: Vec<Backup>,
+    /// An incomplete backup that can be resumed (BK7) but not restored.
+    pub unfinished: Option<UnfinishedBackup>,
+    /// Feature level that determines which fields the encoded catalog contains.
+    pub(crate) level: Level,
+    pub(crate) adopted: Option<Adoption>,
+    /// Known damaged objects, each with the run that recorded the damage. Backups made by later runs do not reference
+    /// the object (BK12).
+    pub(crate) damaged: BTreeMap<ObjectId, RunId>,
+}
+
+/// The volume that owns a backup series.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Owner {
+    /// Id of the cluster that contains the volume.
+    pub cluster: ClusterId,
+    /// Id of the volume.
+    pub volume: VolumeId,
+    /// Name of the volume at the time of the last backup.
+    pub name: String,
+    /// Tenant that the volume belongs to, if any.
+    pub tenant: Option<String>,
+}
+
+/// A consistency group: snapshots of several volumes taken at the same instant.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Group {
+    /// Id shared by all snapshots of the consistency group.
+    pub id: Uuid,
+    /// Number of volumes in the consistency group.
+    pub volumes: u32,
+}
+
+/// Name of a backup, and the identity of the snapshot that it was made from.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Label {
+    /// Name of the backup, unique within its series.
+    pub name: String,
+    /// Time at which the snapshot was taken, in Unix milliseconds.
+    pub taken_unix_ms: u64,
+    /// Id of the snapshot. The same id must always refer to the same content.
+    pub snapshot: Uuid,
+    /// Name of the schedule that created the backup and whose retention may drop it. `None` for a manual backup.
+    pub schedule: Option<String>,
+    /// Consistency group that the snapshot belongs to, if any.
+    pub group: Option<Group>,
+}
+
+/// The catalog entry of a complete backup.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Backup {
+    /// Name of the backup and identity of its snapshot.
+    pub label: Label,
+    /// Id of the run that wrote the backup's manifest.
+    pub run: RunId,
+    /// Size of the volume in bytes.
+    pub size_bytes: u64,
+    /// Whether the volume was encrypted in its cluster.
+    pub encrypted: bool,
+    /// Bytes of data in the backup, which is the amount that a restore writes.
+    pub data_bytes: u64,
+    /// Bytes that are missing from the backup because the cluster could not read them.
+    pub lost_bytes: u64,
+    /// Total size in bytes of the packs and maps that this backup added to the store.
+    pub uploaded_bytes: u64,
+    /// Whether an object that this backup needs was found to be damaged.
+    pub damaged: bool,
+    /// Version of the program that completed the backup. Recorded only in catalogs of feature level 2 or higher.
+    pub written_by: Option<String>,
+}
+
+/// Saved progress of an incomplete backup, from which it can resume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UnfinishedBackup {
+    /// Id of the snapshot being backed up. Chunks before `cursor` already match it.
+    pub snapshot: Uuid,
+    pub(crate) run: RunId,
+    /// Index of the first chunk that has not been backed up yet.
+    pub(crate) cursor: u32,
+    /// Id of the snapshot that the chunks from `cursor` on still match. `None` if they match no single snapshot.
+    pub(crate) base: Option<Uuid>,
+    pub(crate) full: bool,
+    pub(crate) uploaded_bytes: u64,
+}
+
+/// Set after another volume has taken over the series: the backup made by `run` has the same content as the new owner's
+/// `bookmark`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Adoption {
+    pub(crate) run: RunId,
+    pub(crate) bookmark: Uuid,
+}
+
+const WRITERS_LEVEL: Level = Level(2);
+
+impl Catalog {
+    pub(crate) fn records_writers(&self) -> bool {
+        self.level >= WRITERS_LEVEL
+    }
+}
+
+/// The series and run ids are not encoded: they are part of the object's name, from which its encryption key is
+/// derived.
+impl Record for Catalog {
+    fn format(&self) -> u32 {
+        self.level.0.max(FIRST_FORMAT)
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_bytes(&self.owner.cluster.0);
+        out.put_u64(self.owner.volume.0);
+        self.owner.name.put(out);
+        self.owner.tenant.put(out);
+        out.put_u32(self.backups.len() as u32);
+        self.backups.iter().for_each(|backup| backup.put(out));
+        self.unfinished.put(out);
+        self.adopted.put(out);
+        put_pairs(out, self.damaged.iter());
+        if self.records_writers() {
+            out.put_u32(self.backups.len() as u32);
+            self.backups.iter().for_each(|backup| backup.written_by.put(out));
+        }
+    }
+
+    fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
+        let mut catalog = Catalog {
+            owner: Owner {
+                cluster: ClusterId(input.array()?),
+                volume: VolumeId(input.u64()?),
+                name: Record::take(input)?,
+                tenant: Record::take(input)?,
+            },
+            backups: (0..input.count("backups", BACKUPS_MAX)?)
+                .map(|_| Backup::take(input))
+                .collect::<FormatResult<_>>()?,
+            unfinished: Record::take(input)?,
+            adopted: Record::take(input)?,
+            damaged: take_pairs(input, "damaged", DAMAGED_OBJECTS_MAX)?,
+            level: Level::FIRST,
+            ..Catalog::default()
+        };
+        if input.remaining() > 0 {
+            catalog.level = WRITERS_LEVEL;
+            ensure(input.u32()? as usize == catalog.backups.len(), "writers")?;
+            for backup in &mut catalog.backups {
+                backup.written_by = Record::take(input)?;
+            }
+        }
+        Ok(catalog)
+    }
+}
+
+impl Record for Group {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.id.put(out);
+        out.put_u32(self.volumes);
+    }
+
+    fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
+        Ok(Group {
+            id: Record::take(input)?,
+            volumes: input.u32()?,
+        })
+    }
+}
+
+impl Record for Backup {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.label.name.put(out);
+        out.put_u64(self.label.taken_unix_ms);
+        self.label.snapshot.put(out);
+        self.label.schedule.put(out);
+        self.label.group.put(out);
+        self.run.put(out);
+        out.put_u64(self.size_bytes);
+        out.put_u8(self.encrypted.into());
+        out.put_u64(self.data_bytes);
+        out.put_u64(self.lost_bytes);
+        out.put_u64(self.uploaded_bytes);
+        out.put_u8(self.damaged.into());
+    }
+
+    fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
+        Ok(Backup {
+            label: Label {
+                name: Record::take(input)?,
+                taken_unix_ms: input.u64()?,
+                snapshot: Record::take(input)?,
+                schedule: Record::take(input)?,
+                group: Record::take(input)?,
+            },
+            run: Record::take(input)?,
+            size_bytes: input.u64()?,
+            encrypted: input.bool("encrypted")?,
+            data_bytes: input.u64()?,
+            lost_bytes: input.u64()?,
+            uploaded_bytes: input.u64()?,
+            damaged: input.bool("damaged")?,
+            written_by: None,
+        })
+    }
+}
+
+impl Record for UnfinishedBackup {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.snapshot.put(out);
+        self.run.put(out);
+        out.put_u32(self.cursor);
+        self.base.put(out);
+        out.put_u8(self.full.into());
+        out.put_u64(self.uploaded_bytes);
+    }
+
+    fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
+        Ok(UnfinishedBackup {
+            snapshot: Record::take(input)?,
+            run: Record::take(input)?,
+            cursor: input.u32()?,
+            base: Record::take(input)?,
+            full: input.bool("full")?,
+            uploaded_bytes: input.u64()?,
+        })
+    }
+}
+
+impl Record for Adoption {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.run.put(out);
+        self.bookmark.put(out);
+    }
+
+    fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
+        Ok(Adoption {
+            run: Record::take(input)?,
+            bookmark: Record::take(input)?,
+        })
+    }
+}

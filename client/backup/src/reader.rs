@@ -1,0 +1,453 @@
+//! Reads one backup, either pack by pack for a restore or by byte range. Missing data is never silently returned as
+//! zeroes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
+
+use crate::fetch::Indexes;
+use crate::format::manifest::Manifest;
+use crate::format::map::{Map, Pack};
+use crate::format::names::{Item, ObjectId};
+use crate::format::pack::{Frame, frame_offsets};
+use crate::format::page::{BlockLocation, Page};
+use crate::format::seal::SealedBytes;
+use crate::format::{BLOCK, FormatError, FormatResult, byte_range, invalid, volume_block};
+use crate::limits::{SECTION_BYTES, SECTION_CHUNKS, STORE_REQUESTS_MAX, VOLUME_REQUESTS_MAX};
+use crate::snapshot::{ReadAhead, Scan, pieces};
+use crate::window::Window;
+use crate::{
+    Backup, Damage, Error, ErrorKind, Extents, Phase, Progress, Ranges, Result, SeriesId, Sink, Source, Store, Uuid,
+    VolumeInfo,
+};
+
+const CHECKED: &str = "the map was checked when it was loaded";
+
+/// Reader for one backup. Keeps the block map of only one 64 GiB section in memory at a time.
+pub struct Reader {
+    store: Store,
+    manifest: Manifest,
+    /// Number of the section whose block map is loaded in `map`.
+    section: Option<u32>,
+    map: Map,
+    indexes: Indexes,
+    gaps: GapHandler,
+}
+
+/// Result of a restore.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RestoreOutcome {
+    /// Bytes of data written to the volume.
+    pub written_bytes: u64,
+    /// Ranges that were left as zeroes because their data was lost or damaged. The caller must report them to the user.
+    pub zeroed: Ranges,
+}
+
+impl Store {
+    /// Opens a backup for reading. With `skip_damaged`, lost and damaged blocks read as zeroes; otherwise they cause an
+    /// error.
+    pub async fn reader(&self, series: SeriesId, backup: &Backup, skip_damaged: bool) -> Result<Reader> {
+        let gaps = GapHandler {
+            series,
+            backup: backup.label.name.clone(),
+            skip_damaged,
+            zeroed: Ranges::default(),
+            maps: Vec::new(),
+        };
+        let (manifest, _) = self.folder(series).manifest(backup.run).await?.map_err(|error| {
+            let what = gaps.describe(backup.run.object(Item::Manifest), error, &(0..backup.size_bytes).into());
+            Error::new(ErrorKind::Damaged, what).hint("Restore another backup, or try `--as-of`.")
+        })?;
+        Ok(Reader {
+            store: self.clone(),
+            manifest,
+            section: None,
+            map: Map::default(),
+            indexes: Indexes::default(),
+            gaps,
+        })
+    }
+}
+
+impl Reader {
+    /// Returns the size and settings of the volume that was backed up.
+    pub fn volume(&self) -> &VolumeInfo {
+        &self.manifest.volume
+    }
+
+    /// Returns the ranges that have so far been read as zeroes because their data was lost or damaged.
+    pub fn zeroed(&self) -> &Ranges {
+        &self.gaps.zeroed
+    }
+
+    /// Writes all of the backup's data to `sink`. Each pack is fetched once, in full.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup has lost blocks, the restore
+    /// fails before anything is written.
+    pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<RestoreOutcome> {
+        progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
+        let mut sections = Vec::from_iter(self.manifest.sections.clone());
+        let mut written_bytes = 0;
+        sections.sort_by_key(|(_, section)| section.lost == 0);
+        for (number, _) in sections {
+            self.load(number).await?;
+            if self.map.lost > 0 {
+                self.gaps
+                    .lost(ranges_of(&self.map, self.volume().size_bytes, BlockLocation::LOST, &[]))?;
+            }
+            written_bytes += self.restore_section(sink, progress).await?;
+        }
+        Ok(RestoreOutcome {
+            written_bytes,
+            zeroed: self.gaps.zeroed.clone(),
+        })
+    }
+
+    async fn restore_section(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<u64> {
+        let folder = self.store.folder(self.gaps.series);
+        let size = self.manifest.volume.size_bytes;
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        let mut writes = Window::new(VOLUME_REQUESTS_MAX);
+        let mut packs = self.map.packs.iter();
+        let mut page = (None, Page::zero());
+        let mut written = 0;
+        loop {
+            while gets.has_room()
+                && let Some((&place, &pack)) = packs.next()
+            {
+                let get = folder.get_range(pack.id(), 0..pack.shape.length);
+                gets.push(pack.shape.length.into(), async move { Ok((place, pack, get.await?)) });
+            }
+            let Some((place, pack, object)) = writes.drive_while(gets.next()).await? else {
+                break;
+            };
+            progress.status().transferred_bytes += u64::from(pack.shape.length);
+            let offsets = object
+                .as_ref()
+                .map_or(Vec::new(), |object| frame_offsets(object, pack.shape));
+            let mut frames = Frames::new(object, offsets);
+            let mut found = Vec::new();
+            for frame in frames.by_ref() {
+                if page.0 != Some(frame.chunk) {
+                    page = (Some(frame.chunk), self.map.page(frame.chunk).expect(CHECKED));
+                }
+                for (offset, data) in live_data(frame, &page.1, place, size) {
+                    let length = data.len() as u64;
+                    found.extend(offset / BLOCK..(offset + length).div_ceil(BLOCK));
+                    written += length;
+                    progress.status().done_bytes += length;
+                    writes.push(length, sink.write(offset, data));
+                    gets.drive_while(writes.wait_for_room()).await?;
+                }
+            }
+            if found.len() != pack.live as usize {
+                self.gaps
+                    .damaged(pack.id(), frames.error(), ranges_of(&self.map, size, place, &found))?;
+            }
+        }
+        writes.finish().await?;
+        Ok(written)
+    }
+
+    /// Lists the ranges that hold data or lost blocks, from `offset` to the end of the next chunk that has any, but not
+    /// past the current section.
+    pub async fn extents(&mut self, offset: u64) -> Result<Extents> {
+        let size = self.volume().size_bytes;
+        let section = (offset / SECTION_BYTES) as u32;
+        self.load(section).await?;
+        let Some((&chunk, _)) = self.map.pages.range((offset / CHUNK_BYTES) as u32..).next() else {
+            return Ok(Extents {
+                ranges: Vec::new(),
+                end: self.volume().bytes_of(section).end,
+            });
+        };
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for (blocks, place) in self.map.page(chunk).expect(CHECKED).extents {
+            let bytes = byte_range(chunk, &blocks, size);
+            match ranges.last_mut() {
+                _ if place == BlockLocation::ZERO || bytes.end <= offset => {}
+                Some(last) if last.end == bytes.start => last.end = bytes.end,
+                _ => ranges.push(bytes.start.max(offset)..bytes.end),
+            }
+        }
+        Ok(Extents {
+            ranges,
+            end: size.min(u64::from(chunk + 1) * CHUNK_BYTES),
+        })
+    }
+
+    /// Reads a range of at most 64 MiB, with one store request per pack and chunk. Bytes past the end of the volume
+    /// read as zeroes.
+    pub async fn read(&mut self, range: Range<u64>) -> Result<Bytes> {
+        assert!(
+            range.start <= range.end && range.end - range.start <= CHUNK_BYTES,
+            "a read of {range:?}"
+        );
+        let blocks = range.start / BLOCK..range.end.div_ceil(BLOCK);
+        let mut data = vec![0; (blocks.end - blocks.start) as usize * BLOCK_BYTES];
+        for chunk in range.start / CHUNK_BYTES..range.end.min(self.volume().size_bytes).div_ceil(CHUNK_BYTES) {
+            self.read_chunk(chunk as u32, blocks.clone(), &mut data).await?;
+        }
+        Ok(Bytes::from(data).slice((range.start % BLOCK) as usize..(range.end - blocks.start * BLOCK) as usize))
+    }
+
+    /// Copies those of `blocks` that lie in `chunk` into `data`, which starts at the first of `blocks`.
+    async fn read_chunk(&mut self, chunk: u32, blocks: Range<u64>, data: &mut [u8]) -> Result<()> {
+        self.load(chunk / SECTION_CHUNKS).await?;
+        let folder = self.store.folder(self.gaps.series);
+        let size = self.manifest.volume.size_bytes;
+        let mut wanted = BTreeMap::<BlockLocation, Vec<u64>>::new();
+        for (own, place) in self.map.page(chunk).expect(CHECKED).extents {
+            let both = volume_block(chunk, own.start).max(blocks.start)..volume_block(chunk, own.end).min(blocks.end);
+            if place != BlockLocation::ZERO && !both.is_empty() {
+                wanted.entry(place).or_default().extend(both);
+            }
+        }
+        if let Some(lost) = wanted.remove(&BlockLocation::LOST) {
+            self.gaps.lost(ranges_without(lost, &[], size))?;
+        }
+        let packs = wanted.keys().map(|place| self.map.packs[place]).collect();
+        self.indexes.load(folder, chunk, packs).await?;
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        loop {
+            while gets.has_room()
+                && let Some((place, own)) = wanted.pop_first()
+            {
+                let pack = self.map.packs[&place];
+                let (range, offsets) = frames_with(&self.indexes, &pack, &own).unzip();
+                let range = range.unwrap_or(0..pack.shape.length);
+                gets.push(range.len() as u64, async move {
+                    Ok((pack, own, offsets, folder.get_range(pack.id(), range).await?))
+                });
+            }
+            let Some((pack, own, offsets, object)) = gets.next().await? else {
+                return Ok(());
+            };
+            let offsets = offsets.or_else(|| Some(frame_offsets(object.as_ref().ok()?, pack.shape)));
+            let mut frames = Frames::new(object, offsets.unwrap_or_default());
+            let mut found = Vec::new();
+            for frame in frames.by_ref() {
+                for (block, bytes) in frame.contents().filter(|(block, _)| own.binary_search(block).is_ok()) {
+                    data[(block - blocks.start) as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
+                    found.push(block);
+                }
+            }
+            if found != own {
+                self.gaps
+                    .damaged(pack.id(), frames.error(), ranges_without(own, &found, size))?;
+            }
+        }
+    }
+
+    /// Compares the backup with the snapshot `source`, which must be at least as large. Returns the ranges that differ
+    /// or that the cluster cannot read. Blocks that have changed in `source` since the snapshot `since` are skipped.
+    pub async fn compare(&mut self, source: &dyn Source, since: Option<Uuid>, progress: &Progress) -> Result<Ranges> {
+        let size = self.volume().size_bytes;
+        let mut different = Ranges::default();
+        let mut allocated = Scan::new(source, None, 0..size);
+        let mut changes = Scan::new(source, since, 0..size);
+        let mut reads = ReadAhead::new(source, progress);
+        for chunk in 0..size.div_ceil(CHUNK_BYTES) as u32 {
+            progress.enter(
+                Phase::Comparing,
+                byte_range(chunk, &(0..BLOCKS_PER_CHUNK), size).start,
+                size,
+            );
+            self.load(chunk / SECTION_CHUNKS).await?;
+            let changed = if since.is_some() {
+                changes.blocks(chunk).await?
+            } else {
+                Vec::new()
+            };
+            let used = allocated.blocks(chunk).await?;
+            let mut pieces = pieces(&self.map.page(chunk).expect(CHECKED), Some(&changed), Some(&used));
+            pieces.retain(|piece| !piece.is_changed && (piece.is_allocated || piece.location != BlockLocation::ZERO));
+            let (Some(first), Some(last)) = (pieces.first(), pieces.last()) else {
+                continue;
+            };
+            let span = first.blocks.start..last.blocks.end;
+            let stored = self.read(byte_range(chunk, &span, size)).await?;
+            pieces
+                .iter()
+                .for_each(|piece| reads.enqueue(byte_range(chunk, &piece.blocks, size)));
+            for piece in pieces {
+                for block in piece.blocks {
+                    let own = &stored[(block - span.start) as usize * BLOCK_BYTES..];
+                    if reads
+                        .next()
+                        .await?
+                        .is_none_or(|data| !data.starts_with(&own[..own.len().min(BLOCK_BYTES)]))
+                    {
+                        different.add(byte_range(chunk, &(block..block + 1), size));
+                    }
+                }
+            }
+        }
+        Ok(different)
+    }
+
+    async fn load(&mut self, number: u32) -> Result<()> {
+        if self.section == Some(number) {
+            return Ok(());
+        }
+        (self.section, self.map) = (None, Map::default());
+        if let Some(section) = self.manifest.sections.get(&number)
+            && !self.gaps.maps.contains(&number)
+        {
+            let map = self.store.folder(self.gaps.series).map(number, *section).await?;
+            match map.and_then(|map| map.check(self.volume().size_bytes).map(|()| map)) {
+                Ok(map) => self.map = map,
+                Err(error) => {
+                    let ranges = self.volume().bytes_of(number).into();
+                    self.gaps
+                        .damaged(section.run.object(Item::Map(number)), error, ranges)?;
+                    self.gaps.maps.push(number);
+                }
+            }
+        }
+        self.section = Some(number);
+        Ok(())
+    }
+}
+
+/// Handles data that a backup cannot provide: either fails, or records the ranges as zeroed.
+struct GapHandler {
+    series: SeriesId,
+    backup: String,
+    skip_damaged: bool,
+    zeroed: Ranges,
+    /// Sections that are treated as all zeroes because their maps are damaged.
+    maps: Vec<u32>,
+}
+
+impl GapHandler {
+    fn describe(&self, id: ObjectId, error: FormatError, ranges: &Ranges) -> String {
+        let damage = Damage {
+            object: id.name(self.series),
+            reason: error.to_string(),
+            backups: vec![self.backup.clone()],
+            ranges: ranges.clone(),
+        };
+        damage.to_string()
+    }
+
+    fn damaged(&mut self, id: ObjectId, error: FormatError, ranges: Ranges) -> Result<()> {
+        self.skip(self.describe(id, error, &ranges), ranges)
+    }
+
+    fn lost(&mut self, ranges: Ranges) -> Result<()> {
+        self.skip(
+            format!("backup {} lacks {ranges}: the cluster could not read them", self.backup),
+            ranges,
+        )
+    }
+
+    fn skip(&mut self, what: String, ranges: Ranges) -> Result<()> {
+        if !self.skip_damaged {
+            return Err(Error::new(ErrorKind::Damaged, what)
+                .hint("Use another backup, or add `--skip-damaged` to get zeroes there."));
+        }
+        self.zeroed.append(ranges);
+        Ok(())
+    }
+}
+
+/// Iterator over the intact frames of a pack. Only frames with ascending block numbers are yielded, so no block is
+/// counted twice.
+struct Frames {
+    pack: FormatResult<SealedBytes>,
+    offsets: std::vec::IntoIter<u32>,
+    last_block: Option<(u32, u32)>,
+    error: Option<FormatError>,
+}
+
+impl Frames {
+    fn new(pack: FormatResult<SealedBytes>, offsets: Vec<u32>) -> Frames {
+        Frames {
+            error: pack.as_ref().err().copied(),
+            pack,
+            offsets: offsets.into_iter(),
+            last_block: None,
+        }
+    }
+
+    /// Returns the damage that explains why expected blocks were missing from the frames.
+    fn error(&self) -> FormatError {
+        self.error.unwrap_or(invalid("blocks"))
+    }
+}
+
+impl Iterator for Frames {
+    type Item = Frame;
+
+    fn next(&mut self) -> Option<Frame> {
+        loop {
+            match Frame::open(self.pack.as_ref().ok()?, self.offsets.next()?) {
+                Ok(frame) if Some((frame.chunk, frame.blocks[0])) > self.last_block => {
+                    self.last_block = frame.blocks.last().map(|block| (frame.chunk, *block));
+                    return Some(frame);
+                }
+                other => self.error = self.error.or(other.err()),
+            }
+        }
+    }
+}
+
+/// Returns the byte range within `pack`, and the offsets, of the frames that span the first to the last of `blocks`.
+/// Returns `None` if the pack's index is damaged or does not cover them.
+fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
+    let frames = &indexes.of(pack).ok()?.frames;
+    let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
+    let start = behind(blocks.first()?).checked_sub(1)?;
+    let end = behind(blocks.last()?);
+    let bytes = frames[start].1
+        ..frames
+            .get(end)
+            .map_or(u32::MAX, |next| next.1)
+            .min(pack.shape.index_offset);
+    (!bytes.is_empty()).then(|| (bytes, frames[start..end].iter().map(|(_, offset)| *offset).collect()))
+}
+
+/// Returns the blocks of `frame` that `page` still assigns to this pack (`location`), as pairs of volume offset and data.
+/// Adjacent blocks are merged.
+fn live_data(frame: Frame, page: &Page, place: BlockLocation, size: u64) -> Vec<(u64, Bytes)> {
+    let data = Bytes::from(frame.data);
+    let mut live = Vec::from_iter(frame.blocks.into_iter().enumerate());
+    live.retain(|(_, block)| page.location_of(*block) == place && volume_block(frame.chunk, *block) * BLOCK < size);
+    let joined = live.chunk_by(|a, b| a.1 + 1 == b.1).map(|row| {
+        let (at, first) = row[0];
+        let Range { start, end } = byte_range(frame.chunk, &(first..first + row.len() as u32), size);
+        (
+            start,
+            data.slice(at * BLOCK_BYTES..at * BLOCK_BYTES + (end - start) as usize),
+        )
+    });
+    joined.collect()
+}
+
+/// Returns the byte ranges that `map` assigns to `location`, excluding the blocks in `found`.
+fn ranges_of(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Ranges {
+    let mut ranges = Ranges::default();
+    let visited = map.visit(size, |bytes, at| {
+        if at == place {
+            ranges.append(ranges_without(
+                bytes.start / BLOCK..bytes.end.div_ceil(BLOCK),
+                found,
+                size,
+            ));
+        }
+    });
+    visited.expect(CHECKED);
+    ranges
+}
+
+fn ranges_without(blocks: impl IntoIterator<Item = u64>, found: &[u64], size: u64) -> Ranges {
+    let mut ranges = Ranges::default();
+    for block in blocks.into_iter().filter(|block| found.binary_search(block).is_err()) {
+        ranges.add(size.min(block * BLOCK)..size.min((block + 1) * BLOCK));
+    }
+    ranges
+}

@@ -1,0 +1,185 @@
+//! The log of a backup series, and the run protocol, which is the only way to change a series (BK1 to BK4).
+//!
+//! A run writes a `begin` marker, builds on the latest catalog, writes its own catalog, and succeeds only if no run
+//! with a higher id has begun in the meantime. No lock is needed.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use cairn_proto::planted::Planted;
+
+use crate::fetch::{Lister, SeriesFolder};
+use crate::format::FormatError;
+use crate::format::seal::{Kind, Sealer};
+use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
+use crate::store::{random, unsuitable_store};
+use crate::{Catalog, Error, ErrorKind, Result, RunId};
+
+/// One object in a series' log: the `begin` marker or the catalog of a run.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry {
+    pub(crate) run: RunId,
+    pub(crate) is_catalog: bool,
+    pub(crate) stamp_unix_ms: u64,
+}
+
+/// The result of listing a series' log.
+#[derive(Default)]
+pub(crate) struct Log {
+    /// Log entries in ascending run order.
+    pub(crate) entries: VecDeque<Entry>,
+    /// The highest run that has written a catalog.
+    pub(crate) latest_catalog: Option<RunId>,
+}
+
+impl Log {
+    pub(crate) fn highest(&self) -> Option<RunId> {
+        self.entries.back().map(|entry| entry.run)
+    }
+}
+
+/// Callback that checks whether a run may build on the given parent catalog. The first run of a series has no parent.
+pub(crate) type ParentCheck<'a> = &'a (dyn Fn(Option<&Catalog>) -> Result<()> + Sync);
+
+impl SeriesFolder<'_> {
+    /// Lists the series' log, starting at the catalog of run `from`, or at the beginning for `None`.
+    pub(crate) async fn log(self, from: Option<RunId>) -> Result<Log> {
+        let prefix = format!("{}/log/", self.series);
+        let mut log = Log::default();
+        let mut listing = Lister::new(
+            &*self.store.objects,
+            &prefix,
+            from.map(|run| run.begin_name(self.series)),
+        );
+        while let Some(object) = listing.next().await? {
+            let name = object.name.strip_prefix(&prefix).and_then(|name| name.split_once('.'));
+            let Some((run, kind @ ("begin" | "catalog"))) = name else {
+                continue;
+            };
+            let is_catalog = kind == "catalog";
+            let stamp_unix_ms = object.modified_unix_ms;
+            if let Ok(run) = run.parse()
+                && self.store.as_of_unix_ms.is_none_or(|time| stamp_unix_ms <= time)
+            {
+                if log.entries.len() == LOG_ENTRIES_MAX {
+                    log.entries.pop_front();
+                }
+                log.entries.push_back(Entry {
+                    run,
+                    is_catalog,
+                    stamp_unix_ms,
+                });
+                log.latest_catalog = is_catalog.then_some(run).or(log.latest_catalog);
+            }
+        }
+        Ok(log)
+    }
+
+    /// Reads the latest catalog in `log`, if any. Fails if the log does not reach the run `confirmed`, which means that
+    /// the store has lost data (BK9).
+    pub(crate) async fn latest_catalog(self, log: &Log, confirmed: Option<RunId>) -> Result<Option<Catalog>> {
+        if log.latest_catalog.is_none() {
+            self.store.check().await?;
+        }
+        if let Some(run) = confirmed
+            && log.latest_catalog < confirmed
+            && !self.store.has_bug(Planted::LogBehindAccepted)
+        {
+            let what = format!("the store has lost run {} of series {}", run.number, self.series);
+            return Err(Error::with_code(ErrorKind::StoreBehind, what)
+                .hint("Find out who has deleted objects. Restore with `--as-of`; go on with a backup with `--full`."));
+        }
+        let Some(run) = log.latest_catalog else { return Ok(None) };
+        let name = run.catalog_name(self.series);
+        match self.catalog(run).await? {
+            Ok(catalog) => Ok(Some(catalog)),
+            Err(FormatError::Format(format)) if format > FORMAT => Err(Error::newer_format(&name, format.into())),
+            // Since the listing, a higher run has finished and a sweep has deleted this catalog.
+            Err(FormatError::Missing) => Err(self.superseded()),
+            Err(error) => Err(
+                Error::new(ErrorKind::Damaged, format!("the catalog {name} is damaged: {error}")).hint(
+                    "Restore with `--as-of`. To go on from the catalog before it, remove it and back up with `--full`.",
+                ),
+            ),
+        }
+    }
+
+    /// Starts a run with an id above `confirmed`. Returns its initial catalog, a copy of the parent's (BK4).
+    pub(crate) async fn begin(
+        self,
+        confirmed: Option<RunId>,
+        may_be_behind: bool,
+        admit: ParentCheck<'_>,
+    ) -> Result<Catalog> {
+        self.store.check_writable()?;
+        let required = confirmed.filter(|_| !may_be_behind);
+        let before = self.log(required).await?;
+        let mut parent = self.latest_catalog(&before, required).await?;
+        // Check before writing the marker: a run that is going to be rejected would still supersede the owner's backup
+        // and block the sweep.
+        admit(parent.as_ref())?;
+        let run = self.run_above(before.highest().max(confirmed).unwrap_or_default())?;
+        self.store
+            .objects
+            .put(&run.begin_name(self.series), Bytes::new())
+            .await?;
+        if !self.store.has_bug(Planted::ParentBeforeBegin) {
+            let after = self.log(before.latest_catalog).await?;
+            self.check_highest(&after, run)?;
+            if after.latest_catalog != before.latest_catalog {
+                parent = self.latest_catalog(&after, before.latest_catalog).await?;
+                admit(parent.as_ref())?;
+            }
+        }
+        let parent = parent.unwrap_or_default();
+        Ok(Catalog {
+            series: self.series,
+            run,
+            // The level never decreases, because an older program relies on the latest catalog's format to know that it
+            // must not touch the series.
+            level: parent.level.max(self.store.level),
+            ..parent
+        })
+    }
+
+    /// Finishes a run by writing its catalog. Every object that the catalog references must already be in the store
+    /// (BK1). Success means that the run is confirmed: no higher run has begun (BK2).
+    pub(crate) async fn commit(self, catalog: &mut Catalog) -> Result<()> {
+        catalog.prune_stale_records();
+        let name = catalog.run.catalog_name(self.series);
+        let bytes = Sealer::new(self.store.key.object_key(&name)).finish(Kind::Catalog, catalog);
+        self.store.objects.put(&name, bytes).await?;
+        if self.store.has_bug(Planted::RunUnconfirmed) {
+            return Ok(());
+        }
+        self.check_highest(&self.log(Some(catalog.run)).await?, catalog.run)
+    }
+
+    fn run_above(self, highest: RunId) -> Result<RunId> {
+        if highest.number >= RUN_NUMBER_MAX {
+            let what = format!("no run can follow {}/log/{highest}", self.series);
+            return Err(Error::new(ErrorKind::Damaged, what).hint("Cairn has not written this entry. Remove it."));
+        }
+        let is_reused = self.store.has_bug(Planted::RunNameReused);
+        Ok(RunId {
+            number: highest.number + 1,
+            random: if is_reused { [0; 16] } else { random(&*self.store.host) },
+        })
+    }
+
+    fn check_highest(self, log: &Log, run: RunId) -> Result<()> {
+        match log.highest().cmp(&Some(run)) {
+            std::cmp::Ordering::Less => Err(unsuitable_store("does not list what was just put")),
+            std::cmp::Ordering::Equal => Ok(()),
+            std::cmp::Ordering::Greater => Err(self.superseded()),
+        }
+    }
+
+    pub(crate) fn superseded(self) -> Error {
+        Error::new(
+            ErrorKind::Superseded,
+            format!("another job has begun to change series {}", self.series),
+        )
+        .hint("Try again when it has ended.")
+    }
+}

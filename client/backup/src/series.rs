@@ -1,0 +1,283 @@
+//! Operations on a series, the backups of one volume in a store: lookup, retention (BK11), deletion, and change of
+//! owner (BK14).
+
+use std::collections::BTreeMap;
+
+use cairn_proto::units::utc;
+
+use crate::error::join_truncated;
+use crate::format::catalog::Adoption;
+use crate::limits::{BACKUPS_MAX, STORE_REQUESTS_MAX};
+use crate::store::check_texts;
+use crate::window::Window;
+use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, Store, Uuid};
+
+/// Reserved backup name that selects the backup with the newest snapshot.
+const LATEST: &str = "latest";
+
+/// Identifies a backup series, together with its last confirmed run as known to the cluster's metadata.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Series {
+    /// Id of the backup series.
+    pub id: SeriesId,
+    /// A run that is known to have been confirmed. If the store's log ends before it, the store has lost data (BK9).
+    pub confirmed: Option<RunId>,
+}
+
+impl From<SeriesId> for Series {
+    fn from(id: SeriesId) -> Series {
+        Series { id, confirmed: None }
+    }
+}
+
+/// Retention policy: which of a schedule's backups are kept when it adds a new one. The newest backup without lost or
+/// damaged blocks is always kept as well.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Retention {
+    /// Number of newest backups to keep, including the new one.
+    pub keep: u32,
+    /// Id of a consistency group whose backup is kept regardless of age; see [`last_complete_group`].
+    pub protect_group: Option<Uuid>,
+}
+
+impl Store {
+    /// Lists the ids of all backup series in the store, sorted.
+    pub async fn series(&self) -> Result<Vec<SeriesId>> {
+        let folders = self.objects.folders().await?;
+        let mut all: Vec<SeriesId> = folders.iter().filter_map(|folder| folder.parse().ok()).collect();
+        if all.is_empty() {
+            self.check().await?;
+        }
+        all.sort();
+        Ok(all)
+    }
+
+    /// Reads the latest catalog of a series. Returns `None` if no run has written one yet.
+    pub async fn catalog(&self, series: Series) -> Result<Option<Catalog>> {
+        let folder = self.folder(series.id);
+        let confirmed = series.confirmed.filter(|_| self.as_of_unix_ms.is_none());
+        folder.latest_catalog(&folder.log(confirmed).await?, confirmed).await
+    }
+
+    /// Reads the latest catalog of every series. Also returns an error for each catalog that is damaged or has a newer
+    /// format.
+    pub async fn catalogs(&self) -> Result<(Vec<Catalog>, Vec<Error>)> {
+        let mut all = self.series().await?.into_iter();
+        let mut gets = Window::new(STORE_REQUESTS_MAX);
+        let mut catalogs = Vec::new();
+        let mut unreadable = Vec::new();
+        loop {
+            while gets.has_room()
+                && let Some(id) = all.next()
+            {
+                gets.push(0, self.catalog(id.into()));
+            }
+            match gets.next().await {
+                Ok(None) => return Ok((catalogs, unreadable)),
+                Ok(Some(catalog)) => catalogs.extend(catalog),
+                Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat) => {
+                    unreadable.push(error)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Removes the backups `names` from the catalog; a later sweep frees their space. The unfinished backup is also
+    /// removed if `names` is empty or no backup remains.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if one of the backups does not exist. Nothing is deleted in that case.
+    pub async fn delete(&self, series: Series, names: &[String]) -> Result<Catalog> {
+        self.change(series, &|catalog| {
+            let runs: Vec<RunId> = names
+                .iter()
+                .map(|name| Ok(catalog.find(name)?.run))
+                .collect::<Result<_>>()?;
+            catalog.backups.retain(|backup| !runs.contains(&backup.run));
+            if names.is_empty() || catalog.backups.is_empty() {
+                catalog.unfinished = None;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Makes the volume `owner` the owner of a series. `base` pairs a backup with the id of a bookmark of that volume
+    /// that has exactly the same content, so that the next backup can be incremental. Without it, the next backup
+    /// compares the entire volume.
+    pub async fn take_over(&self, series: Series, owner: &Owner, base: Option<(&Backup, Uuid)>) -> Result<Catalog> {
+        check_texts(owner.tenant.iter().chain([&owner.name]))?;
+        let adopted = base.map(|(backup, bookmark)| Adoption {
+            run: backup.run,
+            bookmark,
+        });
+        self.change(series, &|catalog| {
+            // Never give the series back to an older volume of the same cluster. Otherwise:
+            // 1. A mover stalls at the end of a restore.
+            // 2. Another mover deletes that volume, restores again and takes the series over.
+            // 3. The first mover resumes and gives the series to the deleted volume.
+            if catalog.owner.cluster == owner.cluster && catalog.owner.volume > owner.volume {
+                return Err(self.folder(series.id).superseded());
+            }
+            (catalog.owner, catalog.adopted, catalog.unfinished) = (owner.clone(), adopted, None);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Performs a run that only applies `edit` to the catalog and uploads no data.
+    pub(crate) async fn change(
+        &self,
+        series: Series,
+        edit: &(dyn Fn(&mut Catalog) -> Result<()> + Sync),
+    ) -> Result<Catalog> {
+        let admit = |parent: Option<&Catalog>| match parent {
+            Some(parent) => edit(&mut parent.clone()),
+            None => Err(no_series(&series.id.to_string())),
+        };
+        let folder = self.folder(series.id);
+        let mut catalog = folder.begin(series.confirmed, false, &admit).await?;
+        edit(&mut catalog)?;
+        folder.commit(&mut catalog).await?;
+        Ok(catalog)
+    }
+}
+
+impl Backup {
+    fn is_intact(&self) -> bool {
+        self.lost_bytes == 0 && !self.damaged
+    }
+}
+
+impl Catalog {
+    /// Returns the backup named `name`. The name `latest` selects the backup with the newest snapshot.
+    pub fn find(&self, name: &str) -> Result<&Backup> {
+        let named = self
+            .backups
+            .iter()
+            .filter(|backup| name == LATEST || backup.label.name == name);
+        named.max_by_key(|backup| backup.label.taken_unix_ms).ok_or_else(|| {
+            Error::new(
+                ErrorKind::NotFound,
+                format!("there is no backup {}@{name}", self.owner.name),
+            )
+            .hint("`cairn backup list` shows the backups.")
+        })
+    }
+
+    /// Returns the run ids of all manifests that the catalog references, including that of the unfinished backup.
+    pub(crate) fn manifests(&self) -> Vec<RunId> {
+        let complete = self.backups.iter().map(|backup| backup.run);
+        complete
+            .chain(self.unfinished.map(|unfinished| unfinished.run))
+            .collect()
+    }
+
+    /// Adds a complete backup, and drops the backups of its schedule that `retention` no longer keeps (BK11). Returns
+    /// the names of the dropped backups.
+    pub(crate) fn add(&mut self, backup: Backup, retention: Option<Retention>) -> Result<Vec<String>> {
+        let volume = &self.owner.name;
+        let name = &backup.label.name;
+        if name == LATEST || self.find(name).is_ok() {
+            return Err(
+                Error::new(ErrorKind::Exists, format!("the name {volume}@{name} is taken"))
+                    .hint("Choose another name."),
+            );
+        }
+        let dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
+        if self.backups.len() - dropped.len() >= BACKUPS_MAX {
+            return Err(Error::new(
+                ErrorKind::Refused,
+                format!("{volume} has {BACKUPS_MAX} backups in this store"),
+            )
+            .hint("Delete some with `cairn backup delete`."));
+        }
+        self.backups.retain(|older| !dropped.contains(&older.label.name));
+        self.backups.push(backup);
+        (self.unfinished, self.adopted) = (None, None);
+        Ok(dropped)
+    }
+
+    fn expired(&self, new: &Backup, retention: Retention) -> Vec<String> {
+        let schedule = &new.label.schedule;
+        let mut own: Vec<&Backup> = self.backups.iter().chain([new]).collect();
+        own.retain(|backup| schedule.is_some() && backup.label.schedule == *schedule);
+        // Sort by snapshot time, so that a job that finishes late does not displace a newer backup.
+        own.sort_by_key(|backup| backup.label.taken_unix_ms);
+        let sound = own.iter().copied().rfind(|backup| backup.is_intact());
+        own.truncate(own.len().saturating_sub(retention.keep as usize));
+        own.retain(|backup| {
+            let is_protected = backup
+                .label
+                .group
+                .is_some_and(|group| Some(group.id) == retention.protect_group);
+            *backup != new && Some(*backup) != sound && !is_protected
+        });
+        own.iter().map(|backup| backup.label.name.clone()).collect()
+    }
+
+    /// Removes damage and take-over records that concern only backups that no longer exist.
+    pub(crate) fn prune_stale_records(&mut self) {
+        let runs = self.manifests();
+        self.adopted = self.adopted.filter(|adopted| runs.contains(&adopted.run));
+        if self.unfinished.is_none() {
+            let oldest = runs.iter().min();
+            self.damaged
+                .retain(|_, recorded| oldest.is_some_and(|oldest| *oldest < *recorded));
+        }
+    }
+}
+
+/// Finds the series whose id or volume name is `name`. A series without backups is chosen only if no other series has
+/// that name.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] if none matches; [`ErrorKind::Usage`] if several series have the name.
+pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
+    let id = name
+        .parse()
+        .ok()
+        .filter(|id| all.iter().any(|catalog| catalog.series == *id));
+    let is_meant = |catalog: &&Catalog| id.map_or(catalog.owner.name == name, |id: SeriesId| catalog.series == id);
+    let dated = |catalog: &'a Catalog| Some((catalog, catalog.find(LATEST).ok()?.label.taken_unix_ms));
+    match &all.iter().filter(is_meant).filter_map(dated).collect::<Vec<_>>()[..] {
+        [] => all.iter().find(is_meant).ok_or_else(|| no_series(name)),
+        [(one, _)] => Ok(one),
+        several => {
+            let each = several
+                .iter()
+                .map(|(one, time)| format!("{} (last backup {})", one.series, utc(*time)));
+            Err(Error::new(
+                ErrorKind::Usage,
+                format!("several series have the name {name}: {}", join_truncated(each)),
+            )
+            .hint("Choose one by its id."))
+        }
+    }
+}
+
+/// Returns the id of the newest consistency group of `schedule` for which every volume has a backup without lost or
+/// damaged blocks.
+pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
+    let mut counts = BTreeMap::<Uuid, u32>::new();
+    let mut newest = None;
+    for backup in all.iter().flat_map(|catalog| &catalog.backups) {
+        if let Some(group) = backup.label.group
+            && backup.label.schedule.as_deref() == Some(schedule)
+            && backup.is_intact()
+        {
+            let count = counts.entry(group.id).or_default();
+            *count += 1;
+            if *count == group.volumes {
+                newest = newest.max(Some((backup.label.taken_unix_ms, group.id)));
+            }
+        }
+    }
+    newest.map(|(_, id)| id)
+}
+
+fn no_series(name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, format!("the store has no backups of {name}"))
+        .hint("`cairn backup list` shows the backups.")
+}

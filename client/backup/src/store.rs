@@ -1,0 +1,374 @@
+//! Operations on an entire backup store: creating it, opening it, and changing the key that protects it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_proto::level::Level;
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::planted::Planted;
+
+use crate::error::join_truncated;
+use crate::fetch::Lister;
+use crate::format::Record;
+use crate::format::key::{KEYS, MARKER, StoreKey, WrappedKey, decode_marker, encode_marker, is_random, kek_of};
+use crate::limits::{COMMIT_INTERVAL, FORMAT, PACK_BLOCKS_MAX, SHOWN_MAX, SMALL_OBJECT_BYTES_MAX, TEXT_BYTES_MAX};
+use crate::{Error, ErrorKind, Host, Keys, ObjectStore, Result, Uuid};
+
+/// Name prefix of probes: short-lived objects used to test the store or read its clock.
+const PROBES: &str = "probes/";
+/// Age in milliseconds after which a probe object is assumed to be left over from a dead process.
+const PROBE_ABANDONED_AFTER_MS: u64 = 3_600_000;
+
+/// Handle to an open backup store. It holds the store's key and no mutable state, so any number of jobs may share it.
+#[derive(Clone)]
+pub struct Store {
+    pub(crate) objects: Arc<dyn ObjectStore>,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) key: Arc<StoreKey>,
+    pub(crate) tuning: Tuning,
+    pub(crate) level: Level,
+    pub(crate) version: Option<&'static str>,
+    pub(crate) as_of_unix_ms: Option<u64>,
+    id: Uuid,
+}
+
+/// Options for opening a backup store.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OpenOptions {
+    /// If set, opening fails unless the store has this id (BK9).
+    pub id: Option<Uuid>,
+    /// If set, opens the store read-only as it was at this time, in Unix milliseconds by the store's own clock (BK10,
+    /// BK15).
+    pub as_of_unix_ms: Option<u64>,
+}
+
+/// Tunable limits of backup jobs. Tests set them very low.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// Interval at which a long backup saves its progress, so that it can be resumed.
+    pub commit_interval: Duration,
+    /// Maximum number of blocks in one pack.
+    pub pack_blocks: usize,
+    /// Target size of a planning batch: a backup plans entire chunks until this many blocks are to be read.
+    pub batch_blocks: usize,
+    /// Bug to inject deliberately, so that tests can prove that they detect it.
+    pub injected_bug: Planted,
+}
+
+impl Default for Tuning {
+    fn default() -> Tuning {
+        Tuning {
+            commit_interval: COMMIT_INTERVAL,
+            pack_blocks: PACK_BLOCKS_MAX,
+            batch_blocks: BLOCKS_PER_CHUNK as usize,
+            injected_bug: Planted::Nothing,
+        }
+    }
+}
+
+impl Store {
+    /// Creates a backup store with a new store key, wrapped under the key-encryption key named `kek`. First checks that
+    /// each kind of request works.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Exists`] if the location already contains other objects. Nothing is written in that case.
+    pub async fn init(objects: Arc<dyn ObjectStore>, host: Arc<dyn Host>, keys: &dyn Keys, kek: &str) -> Result<Store> {
+        check_empty(&*objects).await?;
+        let store = Store {
+            key: Arc::new(StoreKey::new(random(&*host))),
+            id: Uuid(random(&*host)),
+            tuning: Tuning::default(),
+            level: Level::FIRST,
+            version: None,
+            as_of_unix_ms: None,
+            objects,
+            host,
+        };
+        store.try_requests().await?;
+        store.put_key(keys, kek).await?;
+        // Check again: a key command may have been slow, and another process may have created a store here in the
+        // meantime.
+        check_empty(&*store.objects).await?;
+        store.objects.put(MARKER, encode_marker(store.id).into()).await?;
+        store.check().await?;
+        Ok(store)
+    }
+
+    /// Opens an existing store with any of its key-encryption keys. Never creates a store or a key (BK9, BK13).
+    ///
+    /// # Errors
+    /// [`ErrorKind::StoreMissing`], [`ErrorKind::NewerFormat`], [`ErrorKind::WrongKek`].
+    pub async fn open(
+        mut objects: Arc<dyn ObjectStore>,
+        host: Arc<dyn Host>,
+        keys: &dyn Keys,
+        options: OpenOptions,
+    ) -> Result<Store> {
+        let as_of_unix_ms = options.as_of_unix_ms;
+        if as_of_unix_ms.is_some()
+            && let Some(oldest) = objects.oldest_versions().await?
+        {
+            objects = oldest;
+        }
+        let id = read_marker(&*objects, options.id).await?;
+        let key = Arc::new(find_key(&*objects, id, keys).await?);
+        Ok(Store {
+            objects,
+            host,
+            key,
+            tuning: Tuning::default(),
+            level: Level::FIRST,
+            version: None,
+            as_of_unix_ms,
+            id,
+        })
+    }
+
+    /// Returns the store's unique id.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// Makes runs write the backup format of a cluster at feature level `level`, unless their series already uses a
+    /// newer one. Without this call, each series keeps its current format.
+    pub fn at_level(self, level: Level) -> Store {
+        Store {
+            level: Level(level.0.min(FORMAT)).max(Level::FIRST),
+            ..self
+        }
+    }
+
+    /// Sets the program version that new backups record as their writer.
+    pub fn with_version(self, version: &'static str) -> Store {
+        Store {
+            version: Some(version),
+            ..self
+        }
+    }
+
+    /// Replaces the default limits with `tuning`.
+    pub fn with_tuning(self, tuning: Tuning) -> Store {
+        Store { tuning, ..self }
+    }
+
+    /// Wraps the store key under the key-encryption key named `kek`, then deletes all other wrapped copies. Returns the
+    /// key names of the deleted copies.
+    pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
+        self.check_writable()?;
+        self.check().await?;
+        // List before writing. Otherwise two concurrent rekeys could delete each other's wrapped key and leave none.
+        let older = self.key_objects().await?;
+        self.put_key(keys, kek).await?;
+        for name in &older {
+            self.objects.delete(name).await?;
+        }
+        Ok(older
+            .iter()
+            .filter_map(|name| kek_of(name))
+            .map(str::to_string)
+            .collect())
+    }
+
+    pub(crate) async fn key_objects(&self) -> Result<Vec<String>> {
+        let mut listing = Lister::new(&*self.objects, KEYS, None);
+        let mut names = Vec::new();
+        while let Some(object) = listing.next().await? {
+            names.extend(kek_of(&object.name).is_some().then_some(object.name));
+        }
+        Ok(names)
+    }
+
+    async fn put_key(&self, keys: &dyn Keys, kek: &str) -> Result<()> {
+        let name = self.random_name(&format!("{KEYS}{kek}-"));
+        if kek_of(&name) != Some(kek) {
+            return Err(Error::new(ErrorKind::Usage, format!("`{kek}` is no name of a KEK"))
+                .hint("Use letters, digits, dots, hyphens and underscores."));
+        }
+        let (secret, ticket) = keys.for_wrapping(kek).await?;
+        check_texts([&ticket])?;
+        let wrapped = WrappedKey::new(&self.key, self.id, &secret, ticket, random(&*self.host));
+        self.objects.put(&name, wrapped.encode().into()).await?;
+        // Read it back, because a wrapped key that cannot be opened would make every backup unreadable.
+        let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
+        opened
+            .map(drop)
+            .map_err(|why| Error::new(ErrorKind::WrongKek, format!("can't use the KEK `{kek}`: {why}")))
+    }
+
+    async fn try_requests(&self) -> Result<()> {
+        let name = self.random_name(PROBES);
+        self.objects.put(&name, Bytes::from_static(b"0123456789")).await?;
+        let part = self.objects.get(&name, 3..7).await?;
+        self.end_probe(&name).await?;
+        if part.as_deref() != Some(&b"3456"[..]) {
+            return Err(unsuitable_store("does not return a range of an object"));
+        }
+        match self.objects.get(&name, 0..1).await? {
+            None => Ok(()),
+            Some(_) => Err(unsuitable_store("does not delete objects")),
+        }
+    }
+
+    /// Returns the current time by the store's own clock, taken from the timestamp of a newly written object.
+    pub(crate) async fn now_unix_ms(&self) -> Result<u64> {
+        let name = self.random_name(PROBES);
+        self.objects.put(&name, Bytes::new()).await?;
+        self.end_probe(&name).await
+    }
+
+    /// Finds the probe object `name` in a listing and returns its timestamp. Deletes it, along with a few abandoned
+    /// probes.
+    async fn end_probe(&self, name: &str) -> Result<u64> {
+        let mut listing = Lister::new(&*self.objects, PROBES, None);
+        let mut now = None;
+        let mut others = Vec::new();
+        while let Some(object) = listing.next().await? {
+            if object.name == name {
+                now = Some(object.modified_unix_ms);
+            } else if is_probe(&object.name) && others.len() < SHOWN_MAX {
+                others.push(object);
+            }
+        }
+        self.objects.delete(name).await?;
+        let now = now.ok_or_else(|| unsuitable_store("does not list what was just put"))?;
+        for other in others {
+            if now.saturating_sub(other.modified_unix_ms) > PROBE_ABANDONED_AFTER_MS {
+                self.objects.delete(&other.name).await?;
+            }
+        }
+        Ok(now)
+    }
+
+    fn random_name(&self, prefix: &str) -> String {
+        format!("{prefix}{:032x}", u128::from_be_bytes(random(&*self.host)))
+    }
+
+    /// Checks that the store still exists; a directory may have been unmounted, for example. Jobs call this
+    /// automatically whenever the store returns an empty result (BK9).
+    pub async fn check(&self) -> Result<()> {
+        read_marker(&*self.objects, Some(self.id)).await.map(drop)
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        match self.as_of_unix_ms {
+            None => Ok(()),
+            Some(_) => {
+                Err(Error::new(ErrorKind::Usage, "a past state of a store can't change").hint("Omit `--as-of`."))
+            }
+        }
+    }
+
+    pub(crate) fn has_bug(&self, bug: Planted) -> bool {
+        self.tuning.injected_bug.is(bug)
+    }
+}
+
+pub(crate) fn random<const N: usize>(host: &dyn Host) -> [u8; N] {
+    let mut bytes = [0; N];
+    host.fill_random(&mut bytes);
+    bytes
+}
+
+/// Builds the error for an object store that violates a guarantee on which the backup protocol depends.
+pub(crate) fn unsuitable_store(how: &str) -> Error {
+    Error::new(ErrorKind::Refused, format!("the store {how}"))
+        .hint("Backups are not safe there. Check the server, and any cache or proxy in front of it.")
+}
+
+pub(crate) fn check_texts<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<()> {
+    match texts.into_iter().find(|text| text.len() > TEXT_BYTES_MAX) {
+        None => Ok(()),
+        Some(text) => Err(Error::new(
+            ErrorKind::Usage,
+            format!("`{text:.20}…` is longer than {TEXT_BYTES_MAX} bytes"),
+        )),
+    }
+}
+
+fn is_probe(name: &str) -> bool {
+    name.strip_prefix(PROBES).is_some_and(is_random)
+}
+
+/// Checks that the location is empty, ignoring key and probe objects left by an interrupted `init`.
+async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
+    let mut listing = Lister::new(objects, "", None);
+    let mut found = Vec::new();
+    while found.len() <= SHOWN_MAX
+        && let Some(object) = listing.next().await?
+    {
+        if kek_of(&object.name).is_none() && !is_probe(&object.name) {
+            found.push(object.name.escape_debug().to_string());
+        }
+    }
+    if objects.get(MARKER, 0..1).await?.is_some() {
+        return Err(Error::new(
+            ErrorKind::Exists,
+            format!("there is a store already: it has the object {MARKER}"),
+        )
+        .hint("Use it with its KEK, or choose an empty prefix or directory."));
+    }
+    if found.is_empty() {
+        return Ok(());
+    }
+    Err(Error::new(
+        ErrorKind::Exists,
+        format!("other objects are there: {}", join_truncated(found)),
+    )
+    .hint("Choose an empty prefix or directory."))
+}
+
+async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Result<Uuid> {
+    let marker = objects.get(MARKER, 0..SMALL_OBJECT_BYTES_MAX).await?;
+    let what = match (marker.as_deref().map(decode_marker).transpose()?, expected) {
+        (None, _) => format!("there is no store: the object {MARKER} is missing"),
+        (Some(id), Some(expected)) if id != expected => format!("the store has the id {id}, not {expected}"),
+        (Some(id), _) => return Ok(id),
+    };
+    Err(Error::with_code(ErrorKind::StoreMissing, what)
+        .hint("Check the URL, and whether the directory is mounted. Only `cairn store init` makes a store."))
+}
+
+async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Result<StoreKey> {
+    let mut listing = Lister::new(objects, KEYS, None);
+    let mut tried = Vec::new();
+    while let Some(object) = listing.next().await? {
+        let Some(kek) = kek_of(&object.name) else { continue };
+        match open_key(objects, id, keys, &object.name, kek).await? {
+            Ok(key) => return Ok(key),
+            Err(why) => tried.push(format!("`{kek}` ({why})")),
+        }
+        tried.truncate(SHOWN_MAX + 1);
+    }
+    if tried.is_empty() {
+        return Err(
+            Error::new(ErrorKind::Damaged, format!("the store has no object under {KEYS}"))
+                .hint("If the bucket keeps versions, restore with `--as-of`."),
+        );
+    }
+    Err(Error::new(
+        ErrorKind::WrongKek,
+        format!("no KEK opens the store. Its KEKs are: {}", join_truncated(tried)),
+    )
+    .hint("Use the KEK that `cairn store init` or the last `cairn store rekey` had."))
+}
+
+/// Unwraps the store key from the key object `name`. The inner error explains why that object could not be used.
+async fn open_key(
+    objects: &dyn ObjectStore,
+    id: Uuid,
+    keys: &dyn Keys,
+    name: &str,
+    kek: &str,
+) -> Result<Result<StoreKey, String>> {
+    let bytes = objects.get(name, 0..SMALL_OBJECT_BYTES_MAX).await?;
+    let Ok(wrapped) = WrappedKey::decode(&bytes.unwrap_or_default()) else {
+        return Ok(Err(format!("{name} is damaged")));
+    };
+    Ok(match keys.for_unwrapping(kek, &wrapped.ticket).await {
+        Ok(kek) => wrapped
+            .open(id, &kek)
+            .ok_or_else(|| "the given key is another one".to_string()),
+        Err(error) => Err(error.what),
+    })
+}

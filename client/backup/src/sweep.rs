@@ -1,0 +1,175 @@
+//! The sweep, which is the garbage collection of a backup series. It deletes objects that no backup needs (BK8 to
+//! BK10), and checks that the needed ones exist with the right length (BK12).
+
+use std::time::Duration;
+
+use cairn_proto::planted::Planted;
+
+use crate::fetch::{Lister, SeriesFolder};
+use crate::format::FormatError;
+use crate::format::names::ObjectId;
+use crate::limits::{RUN_ABANDONED_AFTER, STORE_REQUESTS_MAX};
+use crate::reachable::ReachableSet;
+use crate::run::{Entry, Log};
+use crate::window::Window;
+use crate::{Damage, Result, RunId, Series, Store};
+
+/// Result of sweeping (garbage-collecting) one backup series.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SweepReport {
+    /// If set, the reason why the sweep could not safely delete anything.
+    pub skipped: Option<String>,
+    /// Number of objects deleted, including log entries.
+    pub deleted_objects: u64,
+    /// Total size in bytes of the deleted packs, maps and manifests.
+    pub deleted_bytes: u64,
+    /// Total size in bytes of the remaining packs, maps and manifests.
+    pub kept_bytes: u64,
+    /// Objects needed by listed backups that are missing or damaged. Pass them to [`Store::record_damage`].
+    pub damage: Vec<Damage>,
+}
+
+impl Store {
+    /// Deletes the objects of a series that no catalog has referenced within the last `grace`. Safe to run concurrently
+    /// with any other job.
+    pub async fn sweep(&self, series: Series, grace: Duration) -> Result<SweepReport> {
+        self.check_writable()?;
+        let folder = self.folder(series.id);
+        let mut sweep = Sweep {
+            folder,
+            reachable: ReachableSet::default(),
+            deletes: Window::new(STORE_REQUESTS_MAX),
+            report: SweepReport::default(),
+        };
+        let mut log = folder.log(None).await?;
+        let Some(mut top) = folder.latest_catalog(&log, series.confirmed).await? else {
+            // Without a catalog, the leftovers of a failed first run cannot be distinguished from backups whose log was
+            // lost.
+            return Ok(SweepReport {
+                skipped: Some("the series has no catalog".to_string()),
+                ..sweep.report
+            });
+        };
+        let now = self.now_unix_ms().await?;
+        let age = |entry: &Entry| Duration::from_millis(now.saturating_sub(entry.stamp_unix_ms));
+        if log
+            .entries
+            .back()
+            .is_some_and(|last| !last.is_catalog && age(last) > RUN_ABANDONED_AFTER)
+        {
+            // Supersede the abandoned run with an empty one. Otherwise the last run of a deleted volume could block the
+            // sweep forever.
+            let run = self.change(series, &|_| Ok(())).await?.run;
+            log = folder.log(None).await?;
+            top = folder
+                .latest_catalog(&log, Some(run))
+                .await?
+                .ok_or_else(|| folder.superseded())?;
+        }
+        // The floor is the catalog that was the latest when the grace period began.
+        let is_old = |entry: &Entry| age(entry) >= grace || self.has_bug(Planted::SweepWithoutGrace);
+        let mut floor = log
+            .entries
+            .iter()
+            .rfind(|entry| entry.is_catalog && is_old(entry))
+            .map(|entry| entry.run);
+        sweep.reachable.add(folder, top.manifests()).await?;
+        sweep.report.skipped = sweep.unreadable();
+        if log.highest() != log.latest_catalog && !self.has_bug(Planted::SweepUnsettled) {
+            sweep.report.skipped = Some("a run has begun and not ended".to_string());
+        }
+        if let Some(floor) = floor
+            && sweep.report.skipped.is_none()
+        {
+            sweep.report.skipped = sweep.keep_older(&log, floor).await?;
+        }
+        floor = floor.filter(|_| sweep.report.skipped.is_none());
+        sweep.delete_below(&log, floor).await?;
+        while let Some((id, _)) = sweep.reachable.pop() {
+            sweep.reachable.record_damage(id, FormatError::Missing);
+        }
+        sweep.report.damage = folder.locate(&top, &sweep.reachable.damaged).await?;
+        Ok(sweep.report)
+    }
+}
+
+struct Sweep<'a> {
+    folder: SeriesFolder<'a>,
+    reachable: ReachableSet,
+    deletes: Window<'a, ()>,
+    report: SweepReport,
+}
+
+impl Sweep<'_> {
+    /// Returns a message if a manifest or map was unreadable, so that the set of needed objects is incomplete (BK9).
+    fn unreadable(&self) -> Option<String> {
+        let (id, error) = self.reachable.damaged.first_key_value()?;
+        let reason = format!("can't read {}: {error}", id.name(self.folder.series));
+        (!self.folder.store.has_bug(Planted::SweepFailsOpen)).then_some(reason)
+    }
+
+    /// Marks as needed everything referenced by the catalogs from `floor` up to the latest. Returns a message if any of
+    /// it is unreadable.
+    async fn keep_older(&mut self, log: &Log, floor: RunId) -> Result<Option<String>> {
+        for entry in &log.entries {
+            if entry.is_catalog && entry.run >= floor && Some(entry.run) != log.latest_catalog {
+                match self.folder.catalog(entry.run).await? {
+                    Ok(catalog) => self.reachable.add(self.folder, catalog.manifests()).await?,
+                    Err(error) => {
+                        return Ok(Some(format!(
+                            "can't read {}: {error}",
+                            entry.run.catalog_name(self.folder.series)
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(self.unreadable())
+    }
+
+    /// Deletes the log entries and unneeded data objects of runs below `floor`. Afterwards `reachable` holds only the
+    /// objects that are missing from the store.
+    async fn delete_below(&mut self, log: &Log, floor: Option<RunId>) -> Result<()> {
+        let SeriesFolder { store, series } = self.folder;
+        // Delete log entries first, so that `--as-of` never finds a catalog whose data is gone.
+        for entry in &log.entries {
+            if Some(entry.run) < floor {
+                let name = if entry.is_catalog {
+                    RunId::catalog_name
+                } else {
+                    RunId::begin_name
+                };
+                self.delete(name(entry.run, series)).await?;
+            }
+        }
+        self.deletes.finish().await?;
+        let prefix = format!("{series}/data/");
+        let mut listing = Lister::new(&*store.objects, &prefix, None);
+        while let Some(object) = self.deletes.drive_while(listing.next()).await? {
+            let Some(id) = ObjectId::from_name(series, &object.name) else {
+                continue;
+            };
+            let found = object.length;
+            match self.reachable.remove(id).map(u64::from) {
+                None if floor.is_some_and(|floor| id.run < floor || store.has_bug(Planted::SweepHigherRuns)) => {
+                    self.report.deleted_bytes = self.report.deleted_bytes.saturating_add(found);
+                    self.delete(object.name).await?;
+                    continue;
+                }
+                Some(expected) if expected != found => self
+                    .reachable
+                    .record_damage(id, FormatError::Length { found, expected }),
+                _ => {}
+            }
+            self.report.kept_bytes = self.report.kept_bytes.saturating_add(found);
+        }
+        self.deletes.finish().await
+    }
+
+    async fn delete(&mut self, name: String) -> Result<()> {
+        let objects = &self.folder.store.objects;
+        self.report.deleted_objects += 1;
+        self.deletes.push(0, async move { objects.delete(&name).await });
+        self.deletes.wait_for_room().await
+    }
+}

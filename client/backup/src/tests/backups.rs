@@ -1,0 +1,284 @@
+//! Increments, comparing, resuming, retention and owners.
+
+use cairn_proto::ids::VolumeId;
+
+use super::*;
+
+/// kopia#5509
+#[test]
+fn an_increment_reads_only_changes_and_no_run_deletes() {
+    let mut site = Site::small();
+    site.volume.write([5], 2);
+    assert!(!site.backup().compared);
+    assert_eq!(
+        (site.status.read_bytes, site.status.done_bytes),
+        (BLOCK, site.volume.size)
+    );
+    site.delete("b1");
+    assert_eq!((site.requests("put", ".map"), site.requests("delete", "")), (1, 0));
+    site.restore_all();
+}
+
+/// restic#3219, restic#2059, longhorn#7744, longhorn#3055
+#[test]
+fn a_frozen_run_locks_nothing_and_reports_no_success() {
+    let mut site = Site::small();
+    let request = site.request();
+    let mut frozen = site.job(&request);
+    site.freeze(&mut frozen, 1);
+    site.backup();
+    fails(finish(frozen), ErrorKind::Superseded, &[]);
+    assert_eq!(site.listed(), ["b1", "b3"]);
+}
+
+/// openzfs#4050, openzfs#4809
+#[test]
+fn a_discard_is_a_change_and_a_long_one_is_not_read() {
+    let mut site = Site::small();
+    site.volume.write((0..1000).chain([SECTION]), 0);
+    assert_eq!(site.backup().backup.data_bytes, 2 * BLOCK);
+    assert_eq!(site.status.read_bytes, BLOCK);
+    site.restore_all();
+}
+
+#[test]
+fn after_the_newest_backup_is_deleted_the_next_one_compares() {
+    let mut site = Site::small();
+    site.volume.write([0], 2);
+    site.volume.write([CHUNK], 0);
+    site.backup();
+    site.delete("b2");
+    assert!(site.backup().compared);
+    assert_eq!(site.requests("put", ".pack"), 1);
+    site.restore_all();
+}
+
+#[test]
+fn what_a_rollback_has_cut_off_does_not_return() {
+    let mut site = Site::new(4);
+    let small = site.volume.clone();
+    site.volume.size = 2 * SECTION_BYTES;
+    site.volume.write([1, 5, CHUNK, SECTION], 1);
+    site.backup();
+    site.volume.roll_back(&small);
+    site.backup();
+    site.volume.size = 2 * SECTION_BYTES;
+    assert_eq!(site.backup().backup.data_bytes, 0);
+    site.restore_all();
+}
+
+/// velero#3653, velero#8276
+#[test]
+fn another_mover_resumes_at_the_cursor_and_may_repeat_a_finished_backup() {
+    for full in [false, true] {
+        let mut site = Site::small();
+        site.write_all(2);
+        let request = BackupRequest { full, ..site.request() };
+        site.interrupt(&request, 2);
+        assert_eq!(site.listed(), ["b1"]);
+        for read_blocks in [2, 0] {
+            site.run(&request).unwrap();
+            assert_eq!(site.status.read_bytes, read_blocks * BLOCK);
+        }
+        assert_eq!(site.listed(), ["b1", "b2"]);
+        site.restore_all();
+    }
+}
+
+#[test]
+fn a_newer_snapshot_compares_with_the_unfinished_backup() {
+    let mut site = Site::small();
+    site.write_all(2);
+    let request = site.request();
+    site.interrupt(&request, 2);
+    site.volume.write([0], 3);
+    assert!(site.backup().compared);
+    assert_eq!(site.requests("put", ".pack"), 3);
+    site.restore_all();
+}
+
+/// velero#9061
+#[test]
+fn a_schedule_drops_only_its_own_backups_and_only_for_a_complete_one() {
+    let mut site = Site::small();
+    let request = site.scheduled(1);
+    site.run(&request).unwrap();
+    site.write_all(2);
+    site.volume.unreadable.insert(SECTION);
+    let request = site.scheduled(1);
+    site.interrupt(&request, 1);
+    assert_eq!(site.listed(), ["b1", "b2"]);
+    assert!(site.run(&request).unwrap().dropped.is_empty(), "b3 has a lost block");
+    site.volume.unreadable.clear();
+    let late = site.scheduled(1);
+    let request = site.scheduled(1);
+    assert_eq!(site.run(&request).unwrap().dropped, ["b2", "b3"]);
+    assert!(site.run(&late).unwrap().dropped.is_empty());
+    assert_eq!(site.catalog().find("latest").unwrap().label.name, "b5");
+    site.restore_all();
+}
+
+#[test]
+fn the_last_complete_set_of_a_group_stays() {
+    let mut site = Site::new(1);
+    let mut round = |number: u8, volumes: &[u64]| {
+        let protect_group = last_complete_group(&finish(site.store.catalogs()).unwrap().0, "nightly");
+        for volume in volumes {
+            let mut request = site.scheduled(1);
+            request.series = SeriesId {
+                volume: VolumeId(*volume),
+                ..SeriesId::default()
+            }
+            .into();
+            request.label.group = Some(Group {
+                id: Uuid([number; 16]),
+                volumes: 2,
+            });
+            request.retention = Some(Retention { keep: 1, protect_group });
+            finish(site.job(&request)).unwrap();
+        }
+        Vec::from_iter(
+            site.catalog()
+                .backups
+                .iter()
+                .map(|backup| backup.label.group.unwrap().id.0[0]),
+        )
+    };
+    round(1, &[1, 2]);
+    round(2, &[1]);
+    assert_eq!(round(3, &[1]), [1, 3]);
+    round(4, &[1, 2]);
+    assert_eq!(round(5, &[1]), [4, 5]);
+}
+
+/// zrepl#627
+#[test]
+fn after_a_take_over_the_first_backup_is_an_increment_and_the_old_owner_stops() {
+    let mut site = Site::small();
+    let restored = site.volume.clone();
+    let base = site.catalog().backups.remove(0);
+    let bookmark = Uuid([9; 16]);
+    site.write_all(2);
+    site.backup();
+    let of_old_owner = site.request();
+    site.volume.roll_back(&restored);
+    site.volume.mark(bookmark, &restored);
+    site.volume.id = 2;
+    finish(
+        site.store
+            .take_over(site.series, &site.volume.request(0).owner, Some((&base, bookmark))),
+    )
+    .unwrap();
+    fails(
+        site.run(&of_old_owner),
+        ErrorKind::TakenOver,
+        &["series-taken-over", "vm2"],
+    );
+    assert_eq!(site.requests("put", ""), 0);
+    let late = finish(site.store.take_over(site.series, &of_old_owner.owner, None));
+    assert_eq!(
+        late.unwrap_err().kind,
+        ErrorKind::Superseded,
+        "an older volume of the cluster comes too late"
+    );
+    site.volume.write([7], 3);
+    site.backup();
+    assert_eq!(site.status.read_bytes, BLOCK);
+    site.restore_all();
+}
+
+#[test]
+fn a_bad_request_begins_no_run() {
+    let mut site = Site::small();
+    let fill = |catalog: &mut Catalog| {
+        catalog.backups.resize(BACKUPS_MAX, catalog.backups[0].clone());
+        Ok(())
+    };
+    finish(site.store.change(site.series, &fill)).unwrap();
+    let mut request = site.request();
+    let long = "x".repeat(5000);
+    for (name, kind) in [
+        ("b1", ErrorKind::Exists),
+        ("latest", ErrorKind::Exists),
+        (long.as_str(), ErrorKind::Usage),
+        ("b2", ErrorKind::Refused),
+    ] {
+        request.label.name = name.to_string();
+        fails(site.run(&request), kind, &[]);
+    }
+    fails(
+        finish(site.store.delete(site.series, &["b9".to_string()])),
+        ErrorKind::NotFound,
+        &["vm1@b9"],
+    );
+    assert_eq!(site.objects(".begin").len(), 2);
+}
+
+#[test]
+fn a_name_that_two_series_have_is_refused_with_both() {
+    let mut site = Site::small();
+    let request = BackupRequest {
+        series: SeriesId::default().into(),
+        ..site.request()
+    };
+    finish(site.job(&request)).unwrap();
+    let (all, _) = finish(site.store.catalogs()).unwrap();
+    let one = site.series.id.to_string();
+    let other = request.series.id.to_string();
+    fails(
+        find_series(&all, "vm1"),
+        ErrorKind::Usage,
+        &[&one, &other, "1970-01-01"],
+    );
+    fails(find_series(&all, "vm2"), ErrorKind::NotFound, &[]);
+    assert_eq!(find_series(&all, &one).unwrap().series, site.series.id);
+    site.flip(&site.objects(".catalog")[0], 9);
+    let (all, unreadable) = finish(site.store.catalogs()).unwrap();
+    assert_eq!((all.len(), unreadable.len()), (1, 1), "a damaged series hides no other");
+}
+
+#[test]
+fn a_file_of_any_length_comes_back() {
+    let site = Site::new(0);
+    for length in [10_001, 5000, 0, 2_000_001] {
+        let file = bytes::Bytes::from_iter((0..length).map(|at| (at % 251) as u8));
+        let request = Volume::new(length).request(length);
+        finish(site.store.backup(&request, &file, &Progress::default())).unwrap();
+        assert!(finish(site.reader(&request.label.name, false).read(0..length)).unwrap() == file);
+    }
+}
+
+#[test]
+fn a_reader_gives_extents_and_ranges_and_compares() {
+    let mut site = Site::new(3 * SECTION);
+    site.volume
+        .write((CHUNK - 100..CHUNK + 100).chain([2 * SECTION]), Volume::RANDOM);
+    site.backup();
+    site.volume.write([CHUNK - 3, CHUNK + 40], 2);
+    let base = site.backup().backup.label.snapshot;
+    let mut reader = site.reader("b2", false);
+    let mut offset = 0;
+    let mut blocks = Vec::new();
+    while offset < site.volume.size {
+        let extents = finish(reader.extents(offset)).unwrap();
+        blocks.extend(
+            extents
+                .ranges
+                .iter()
+                .map(|range| range.start / BLOCK..range.end / BLOCK),
+        );
+        offset = extents.end;
+    }
+    assert_eq!(
+        blocks,
+        [CHUNK - 100..CHUNK, CHUNK..CHUNK + 100, 2 * SECTION..2 * SECTION + 1]
+    );
+    let start = (CHUNK - 50) * BLOCK;
+    let end = (CHUNK + 120) * BLOCK + 7;
+    assert!(finish(reader.read(start + 5..end)).unwrap()[..] == site.volume.bytes(start..end)[5..]);
+    site.volume.write([CHUNK - 101], 3);
+    site.volume.write([CHUNK - 100], 0);
+    let mut compare = |since| finish(reader.compare(&site.volume, since, &Progress::default())).unwrap();
+    assert_eq!(compare(None), Ranges::from((CHUNK - 101) * BLOCK..(CHUNK - 99) * BLOCK));
+    assert_eq!(compare(Some(base)), Ranges::default());
+}

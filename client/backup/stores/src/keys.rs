@@ -1,0 +1,32 @@
+//! Makes this host's key-encryption keys available for opening and creating backup stores.
+
+use cairn_backup::{Error, ErrorKind, Keys, Result, async_trait};
+use cairn_client::keys::{Kek, Keks};
+
+pub(crate) struct HostKeys<'a> {
+    pub(crate) keks: &'a Keks,
+    /// If set, always unwrap with the key of this name, regardless of the key name recorded in the store.
+    pub(crate) only: Option<&'a str>,
+}
+
+#[async_trait]
+impl Keys for HostKeys<'_> {
+    async fn for_wrapping(&self, name: &str) -> Result<(Kek, String)> {
+        self.keks
+            .for_wrapping(name)
+            .await
+            .map_err(|why| unavailable(name, &why))
+    }
+
+    async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek> {
+        let name = self.only.unwrap_or(name);
+        self.keks
+            .for_unwrapping(name, ticket)
+            .await
+            .map_err(|why| unavailable(name, &why))
+    }
+}
+
+fn unavailable(name: &str, why: &str) -> Error {
+    Error::new(ErrorKind::WrongKek, format!("can't use the key `{name}`: {why}"))
+}

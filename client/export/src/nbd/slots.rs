@@ -1,0 +1,122 @@
+//! Limits on an export's NBD connections: in total, and per client, process and volume. Each connection occupies one
+//! slot (`ConnectionSlot`).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use cairn_client::frontend::DiskId;
+use cairn_proto::keys::Fingerprint;
+use slab::Slab;
+
+use crate::limits::{
+    CONNECTIONS_PER_KEY_MAX, CONNECTIONS_PER_VOLUME_MAX, HANDSHAKES_PER_PROCESS_MAX, SNAPSHOTS_PER_CLIENT_MAX,
+};
+
+/// The identity against which per-client connection limits are counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Client {
+    User(u32),
+    Certificate(Fingerprint),
+    /// A TCP client without a certificate, allowed by `plain_tcp`.
+    Address(IpAddr),
+}
+
+#[derive(Clone, Copy)]
+struct ConnectionSlot {
+    client: Client,
+    process: Option<u32>,
+    /// The disk that this connection requested most recently.
+    disk: Option<DiskId>,
+}
+
+/// The table of NBD connection slots. Errors from its methods are messages for the client.
+#[derive(Default)]
+pub(super) struct ConnectionSlots(Slab<ConnectionSlot>);
+
+impl ConnectionSlots {
+    fn of(&self, client: Client) -> impl Iterator<Item = &ConnectionSlot> {
+        self.0
+            .iter()
+            .map(|(_, place)| place)
+            .filter(move |place| place.client == client)
+    }
+
+    /// Allocates one of `total` connection slots and returns its key. As in a [`cairn_trust::pool`], a client must hold
+    /// fewer slots than are still free.
+    pub(super) fn acquire(&mut self, total: usize, client: Client, process: Option<u32>) -> Result<usize, String> {
+        let all = self.0.len();
+        let own = self.of(client).count();
+        if all + own >= total {
+            return Err(format!(
+                "this client has {own} of the export's {all} connections already: close some, or raise \
+                 `nbd_connections` under [export]"
+            ));
+        }
+        if matches!(client, Client::Certificate(_)) && own >= CONNECTIONS_PER_KEY_MAX {
+            return Err(format!("this certificate has {own} connections already: close some"));
+        }
+        let handshakes = self
+            .of(client)
+            .filter(|it| it.process == process && it.disk.is_none())
+            .count();
+        if process.is_some() && handshakes >= HANDSHAKES_PER_PROCESS_MAX {
+            return Err(format!(
+                "this process has {HANDSHAKES_PER_PROCESS_MAX} connections without a volume already: close some"
+            ));
+        }
+        let disk = None;
+        Ok(self.0.insert(ConnectionSlot { client, process, disk }))
+    }
+
+    /// Assigns slot `key` to `disk`, enforcing the per-volume and snapshot limits. For a read-only disk the per-volume
+    /// limit applies per process, because many VMs of one user may read the same image.
+    pub(super) fn assign_disk(&mut self, key: usize, disk: DiskId, is_read_only: bool) -> Result<(), String> {
+        // Clear the slot so that it does not count against itself. After a rejection the client cannot continue with
+        // its previous disk anyway.
+        self.0[key].disk = None;
+        let ConnectionSlot { client, process, .. } = self.0[key];
+        let is_rival = |it: &&ConnectionSlot| it.disk == Some(disk) && (!is_read_only || it.process == process);
+        if self.of(client).filter(is_rival).count() >= CONNECTIONS_PER_VOLUME_MAX {
+            return Err(format!(
+                "this client has {CONNECTIONS_PER_VOLUME_MAX} connections to this volume already: close some"
+            ));
+        }
+        let disks = self.of(client).filter_map(|it| it.disk).chain([disk]);
+        if BTreeSet::from_iter(disks.filter(|disk| disk.1.is_some())).len() > SNAPSHOTS_PER_CLIENT_MAX {
+            return Err(format!(
+                "this client has {SNAPSHOTS_PER_CLIENT_MAX} snapshots open already: close some"
+            ));
+        }
+        self.0[key].disk = Some(disk);
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self, key: usize) {
+        self.0.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{Layer, VolumeId};
+
+    use super::*;
+    use crate::limits::NBD_CONNECTIONS_DEFAULT;
+
+    #[test]
+    fn one_user_runs_a_thousand_vms_and_leaves_room_for_others() {
+        let mut places = ConnectionSlots::default();
+        let mut open = |user, process, volume: u32, layer: Option<u32>| {
+            let key = places.acquire(NBD_CONNECTIONS_DEFAULT, Client::User(user), Some(process))?;
+            places.assign_disk(key, (VolumeId(volume.into()), layer.map(Layer)), layer.is_some())
+        };
+        for vm in 1..=1024 {
+            open(1, vm, vm, None).unwrap();
+            open(1, vm, 0, Some(1)).unwrap();
+        }
+        assert!(open(1, 0, 0, None).unwrap_err().contains("`nbd_connections`"));
+        let snapshots = (0..).take_while(|layer| open(2, 0, 0, Some(*layer)).is_ok());
+        assert_eq!(snapshots.count(), SNAPSHOTS_PER_CLIENT_MAX);
+        open(2, 0, 1, None).unwrap();
+    }
+}

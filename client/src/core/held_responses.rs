@@ -1,0 +1,153 @@
+//! Holds back the responses of a device that has lost a replica, until the metadata servers confirm that the volume
+//! still exists.
+//!
+//! A device drops a replica when the metadata servers order it: the volume was deleted, or its group no longer needs
+//! the replica. The coordinator is not notified. If responses were not held back: (1) The volume is deleted, and all
+//! devices drop their replicas. (2) The coordinator makes the devices members again. Their replicas are empty, and
+//! therefore equal. (3) Guests read zeroes, and writes are acknowledged and then dropped again.
+
+use std::collections::BTreeSet;
+
+use cairn_proto::ids::{DeviceId, GroupIndex};
+use cairn_proto::message::{FailureKind, Joined, Message};
+use cairn_proto::replication::Event;
+
+/// Device responses that are held back until the volume's existence is confirmed. The coordinator sees these devices as
+/// unresponsive, so the buffer is bounded by its requests in flight.
+#[derive(Default)]
+pub(super) struct HeldResponses {
+    devices: BTreeSet<DeviceId>,
+    responses: Vec<(DeviceId, Event)>,
+    /// Replicas for which a `Joined` response has arrived during this attachment.
+    seen: BTreeSet<(DeviceId, GroupIndex)>,
+    /// Replicas that a device has recreated, but whose `Joined` response was discarded because the connection ended
+    /// first. The device reports a recreation only once.
+    recreated: BTreeSet<(DeviceId, GroupIndex)>,
+}
+
+/// The decision whether to deliver a device's response or to hold it back.
+pub(super) enum Verdict {
+    /// The response may be passed to the coordinator.
+    Deliver(Event),
+    /// The response is held back, and the metadata servers must be asked whether the volume exists.
+    HoldAndVerify,
+    /// The response is held back behind earlier responses from this device.
+    Hold,
+}
+
+impl HeldResponses {
+    /// Returns whether any device's responses are held back until the volume's existence is confirmed.
+    pub(super) fn is_holding(&self) -> bool {
+        !self.devices.is_empty()
+    }
+
+    /// Returns whether `response` can skip `classify`: it is a read or write response, and no device's responses are being
+    /// held back.
+    pub(super) fn can_bypass(&self, response: &Event) -> bool {
+        let is_io = |message: &Message| matches!(message, Message::Durable(_) | Message::ReadAnswer(_));
+        !self.is_holding() && matches!(response, Event::Response { message, .. } if is_io(message))
+    }
+
+    /// Decides whether to deliver or hold back a response. The responses of one device must be passed in order.
+    pub(super) fn classify(&mut self, device: DeviceId, mut response: Event) -> Verdict {
+        if let Event::Response {
+            message: Message::Joined(joined),
+            ..
+        } = &mut response
+        {
+            joined.created |= self.recreated.remove(&(device, joined.group));
+        }
+        let verdict = match self.devices.contains(&device) {
+            true => Verdict::Hold,
+            false if self.has_lost(device, &response) => Verdict::HoldAndVerify,
+            false => return Verdict::Deliver(response),
+        };
+        self.devices.insert(device);
+        self.responses.push((device, response));
+        verdict
+    }
+
+    /// Returns whether `response` shows that the device has lost a replica: it reports none, or it had to recreate one.
+    fn has_lost(&mut self, device: DeviceId, response: &Event) -> bool {
+        match response {
+            Event::Response {
+                message: Message::Failed(failed),
+                ..
+            } if failed.kind == FailureKind::NoReplica => {
+                // From now on the device is expected to recreate its replicas.
+                self.seen.retain(|(other, _)| *other != device);
+                true
+            }
+            Event::Response {
+                message: Message::Joined(joined),
+                ..
+            } => !self.seen.insert((device, joined.group)) && joined.created,
+            _ => false,
+        }
+    }
+
+    /// Discards the held responses of `device`, whose connection has ended.
+    pub(super) fn disconnected(&mut self, device: DeviceId) {
+        for (_, response) in self.responses.extract_if(.., |(from, _)| *from == device) {
+            if let Event::Response {
+                message: Message::Joined(Joined {
+                    group, created: true, ..
+                }),
+                ..
+            } = response
+            {
+                self.recreated.insert((device, group));
+            }
+        }
+    }
+
+    /// Returns the held responses in order, once the metadata servers have confirmed that the volume exists.
+    pub(super) fn resolve(&mut self) -> impl Iterator<Item = Event> + use<> {
+        self.devices.clear();
+        std::mem::take(&mut self.responses)
+            .into_iter()
+            .map(|(_, response)| response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{Generation, Version, VolumeId};
+    use cairn_proto::message::Holder;
+    use cairn_proto::replication::RequestId;
+
+    use super::*;
+
+    fn joined(created: bool) -> Event {
+        let holder = Holder {
+            volume: VolumeId(1),
+            generation: Generation::new(1).unwrap(),
+        };
+        let joined = Joined {
+            holder,
+            group: GroupIndex(0),
+            created,
+            stable: Version::ZERO,
+        };
+        Event::Response {
+            device: DeviceId::default(),
+            request: RequestId(1),
+            grant: false,
+            message: Message::Joined(joined),
+        }
+    }
+
+    #[test]
+    fn that_a_replica_was_made_again_outlives_the_connection_that_said_so() {
+        let device = DeviceId::default();
+        let mut doubts = HeldResponses::default();
+        assert!(matches!(doubts.classify(device, joined(true)), Verdict::Deliver(_)));
+        assert!(matches!(doubts.classify(device, joined(true)), Verdict::HoldAndVerify));
+        doubts.disconnected(device);
+        // It has one now, as empty as before.
+        assert!(matches!(doubts.classify(device, joined(false)), Verdict::Hold));
+        let released: Vec<Event> = doubts.resolve().collect();
+        assert_eq!(format!("{released:?}"), format!("{:?}", [joined(true)]));
+        assert!(matches!(doubts.classify(device, joined(false)), Verdict::Deliver(_)));
+    }
+}

@@ -1,0 +1,131 @@
+//! Serializes overlapping pieces of operations, like a range lock. A later piece waits for an earlier one, unless both
+//! only read. Pieces are served in arrival order, so none starves.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::ids::ChunkIndex;
+use cairn_proto::units::BlockRange;
+
+use super::PieceKey;
+
+/// A FIFO range lock: the pieces that hold block ranges or wait for them.
+#[derive(Default)]
+pub(super) struct RangeLock {
+    chunks: BTreeMap<ChunkIndex, Vec<Entry>>,
+    /// Empty lists, kept for reuse by other chunks to save allocations.
+    spare: Vec<Vec<Entry>>,
+    /// Number of exclusive (writing) entries. If it is zero, no entry waits.
+    exclusive: usize,
+}
+
+struct Entry {
+    /// The piece that requested the range; `None` for a read-ahead.
+    piece: Option<PieceKey>,
+    range: BlockRange,
+    exclusive: bool,
+    /// Number of earlier conflicting entries that this one waits for.
+    blockers: usize,
+}
+
+impl Entry {
+    fn conflicts(&self, other: &Entry) -> bool {
+        (self.exclusive || other.exclusive) && self.range.overlaps(&other.range)
+    }
+}
+
+impl RangeLock {
+    /// Requests `range` for `piece`. Returns `true` if it is granted immediately.
+    pub(super) fn acquire(&mut self, piece: PieceKey, range: BlockRange, exclusive: bool) -> bool {
+        self.push(Some(piece), range, exclusive)
+    }
+
+    /// Locks `range` for a read-ahead, unless that would require waiting. Returns whether it was locked.
+    pub(super) fn try_acquire_ahead(&mut self, range: BlockRange) -> bool {
+        let mut entries = self.chunks.get(&range.chunk()).into_iter().flatten();
+        !entries.any(|entry| entry.exclusive && entry.range.overlaps(&range)) && self.push(None, range, false)
+    }
+
+    fn push(&mut self, piece: Option<PieceKey>, range: BlockRange, exclusive: bool) -> bool {
+        let fresh = || self.spare.pop().unwrap_or_default();
+        let entries = self.chunks.entry(range.chunk()).or_insert_with(fresh);
+        let mut entry = Entry {
+            piece,
+            range,
+            exclusive,
+            blockers: 0,
+        };
+        self.exclusive += usize::from(exclusive);
+        if self.exclusive > 0 {
+            entry.blockers = entries.iter().filter(|earlier| earlier.conflicts(&entry)).count();
+        }
+        let free = entry.blockers == 0;
+        entries.push(entry);
+        free
+    }
+
+    /// Releases the `range` of a piece, or of a read-ahead if `piece` is `None`. Calls `next` with each piece that is
+    /// unblocked by this.
+    pub(super) fn release(&mut self, piece: Option<PieceKey>, range: BlockRange, mut next: impl FnMut(PieceKey)) {
+        let entries = self.chunks.get_mut(&range.chunk()).expect("who leaves has entered");
+        let position = entries
+            .iter()
+            .position(|entry| entry.piece == piece && entry.range == range);
+        let position = position.expect("who leaves has entered");
+        let left = entries.remove(position);
+        assert_eq!(left.blockers, 0, "{piece:?} worked on {range} before its turn");
+        let later = if self.exclusive > 0 { position } else { entries.len() };
+        self.exclusive -= usize::from(left.exclusive);
+        for entry in &mut entries[later..] {
+            if left.conflicts(entry) {
+                entry.blockers -= 1;
+                if entry.blockers == 0 {
+                    next(entry.piece.expect("a read ahead never waits"));
+                }
+            }
+        }
+        if entries.is_empty() {
+            self.spare.extend(self.chunks.remove(&range.chunk()));
+        }
+    }
+
+    /// Returns whether no range is held or awaited.
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(start: u32, count: u32) -> BlockRange {
+        BlockRange::new(ChunkIndex(0), start, count).unwrap()
+    }
+
+    fn enter(order: &mut RangeLock, piece: usize, range: BlockRange, exclusive: bool) -> bool {
+        order.acquire(PieceKey(piece), range, exclusive)
+    }
+
+    fn leave(order: &mut RangeLock, piece: usize, range: BlockRange) -> Vec<usize> {
+        let mut freed = Vec::new();
+        order.release(Some(PieceKey(piece)), range, |piece| freed.push(piece.0));
+        freed
+    }
+
+    #[test]
+    fn readers_share_and_a_writer_that_waits_is_not_overtaken() {
+        let mut order = RangeLock::default();
+        assert!(enter(&mut order, 1, range(0, 4), false));
+        assert!(enter(&mut order, 2, range(2, 4), false));
+        assert!(!enter(&mut order, 3, range(3, 1), true));
+        assert!(!enter(&mut order, 4, range(3, 1), false), "after the writer");
+        assert!(enter(&mut order, 5, range(8, 1), true), "elsewhere");
+        assert_eq!(leave(&mut order, 1, range(0, 4)), [0; 0]);
+        assert_eq!(leave(&mut order, 2, range(2, 4)), [3]);
+        assert_eq!(leave(&mut order, 3, range(3, 1)), [4]);
+        assert_eq!(leave(&mut order, 5, range(8, 1)), [0; 0]);
+        assert_eq!(leave(&mut order, 4, range(3, 1)), [0; 0]);
+        assert!(order.is_empty());
+    }
+}

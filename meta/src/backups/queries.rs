@@ -1,0 +1,96 @@
+//! Forwards queries for a store's list of backups to a mover, and returns the responses. The caller repeats its query
+//! until it gets the response, so a slow store may take longer than one RPC.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::internal::{AnswerQueryRequest, CatalogQuery};
+use cairn_proto::time::Time;
+
+use super::movers::MoverId;
+use crate::limits::{JOB_REQUEST_TTL_MS, MOVER_ATTENTIVE_MS, QUERIES_MAX};
+use crate::state::Refusal;
+use crate::state::access::Caller;
+
+#[derive(Debug, Default)]
+pub(crate) struct Queries(BTreeMap<u64, Query>);
+
+#[derive(Debug)]
+struct Query {
+    by: Caller,
+    request: CatalogQuery,
+    polled_at: Time,
+    /// The mover assigned to the query, and the time at which that mover last polled.
+    mover: Option<(MoverId, Time)>,
+    response: Option<AnswerQueryRequest>,
+}
+
+impl Queries {
+    pub(crate) fn expire(&mut self, now: Time) {
+        self.0
+            .retain(|_, it| now.saturating_since(it.polled_at) < Duration::from_millis(JOB_REQUEST_TTL_MS));
+    }
+
+    /// Submits the query `request`, or returns its response if it is pending and has one. A new query gets `new_id`,
+    /// which must be random so that a late response to an earlier leader's query matches nothing.
+    pub(crate) fn submit(
+        &mut self,
+        by: Caller,
+        request: CatalogQuery,
+        new_id: u64,
+        now: Time,
+    ) -> Result<Option<AnswerQueryRequest>, Refusal> {
+        if let Some((&id, known)) = self.0.iter_mut().find(|(_, it)| it.by == by && it.request == request) {
+            known.polled_at = now;
+            let response = known.response.take();
+            if response.is_some() {
+                self.0.remove(&id);
+            }
+            return Ok(response);
+        }
+        if self.0.len() >= QUERIES_MAX.0 || self.0.values().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1
+        {
+            return Err(Refusal::new(Code::Busy, "many backups are being listed: try again"));
+        }
+        self.0.insert(
+            new_id,
+            Query {
+                by,
+                request,
+                polled_at: now,
+                mover: None,
+                response: None,
+            },
+        );
+        Ok(None)
+    }
+
+    /// Assigns to `mover` the pending queries for its `stores`, and returns them. Includes queries taken over from an
+    /// unresponsive mover.
+    pub(crate) fn assign(&mut self, mover: &MoverId, stores: &BTreeSet<String>, now: Time) -> Vec<CatalogQuery> {
+        let is_free = |(other, last_seen): &(MoverId, Time)| {
+            other == mover || now.saturating_since(*last_seen) >= Duration::from_millis(MOVER_ATTENTIVE_MS)
+        };
+        let mut own = Vec::new();
+        for (id, query) in &mut self.0 {
+            if query.response.is_none()
+                && stores.contains(&query.request.store)
+                && query.mover.as_ref().is_none_or(is_free)
+            {
+                query.mover = Some((mover.clone(), now));
+                own.push(CatalogQuery {
+                    id: *id,
+                    ..query.request.clone()
+                });
+            }
+        }
+        own
+    }
+
+    pub(crate) fn record_response(&mut self, response: AnswerQueryRequest) {
+        if let Some(query) = self.0.get_mut(&response.id) {
+            query.response.get_or_insert(response);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Schedules the repair worker tasks that are not repairs: sending a volume's snapshot table to its devices, flattening
+//! a clone, and attaching a volume for a snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::planted::Planted;
+use cairn_proto::time::Time;
+
+use super::decide::{AvailabilityMap, reachable_replicas};
+use super::observations::Observations;
+use crate::limits::{
+    FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
+};
+use crate::state::Refusal;
+
+use crate::state::model::{State, Volume};
+
+/// Highest priority in the queue for repair workers; lower ranks go first. Repairs rank between `URGENT` and `TABLE_SYNC_RANK`,
+/// by their number of reachable replicas.
+const URGENT: usize = 0;
+const TABLE_SYNC_RANK: usize = usize::MAX - 1;
+const FLATTENING: usize = usize::MAX;
+/// Queue rank of balancing moves. The lowest priority, so each node keeps a slot free for a repair.
+pub(super) const BALANCING: usize = FLATTENING;
+
+/// Returns the task limit for priority `rank`: a node is assigned such a task only while it has fewer tasks than this.
+pub(super) fn task_limit(rank: usize) -> usize {
+    match rank {
+        URGENT => URGENT_TASKS_PER_NODE_MAX,
+        FLATTENING => 1,
+        _ => REPAIRS_PER_NODE_MAX,
+    }
+}
+
+/// The leader's in-memory state for repair worker tasks that are not repairs, such as flattening clones.
+#[derive(Debug, Default)]
+pub(super) struct BackgroundTasks {
+    /// Volumes for which a request is waiting until they get a holder, with the time at which each entry expires.
+    requested: BTreeMap<VolumeId, Time>,
+    /// Volumes whose last repair worker made no progress, with the time at which each backoff ends.
+    backoff: BTreeMap<VolumeId, Time>,
+    /// For each clone being flattened: the number of bytes done, and the time at which that number last changed.
+    flattened: BTreeMap<VolumeId, (u64, Time)>,
+}
+
+impl BackgroundTasks {
+    pub(super) fn is_requested(&self, volume: &VolumeId) -> bool {
+        self.requested.contains_key(volume)
+    }
+
+    pub(super) fn requested(&self) -> impl Iterator<Item = &VolumeId> {
+        self.requested.keys()
+    }
+
+    pub(super) fn back_off(&mut self, volume: VolumeId, now: Time) {
+        self.backoff
+            .insert(volume, now + Duration::from_millis(REPAIR_PAUSE_MS.0));
+    }
+
+    pub(super) fn last_progress(&self, volume: &VolumeId) -> Time {
+        self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
+    }
+
+    /// Adds to `needy` each of `volumes` that needs a repair worker for a non-repair task, with its priority rank.
+    pub(super) fn add_to(
+        &mut self,
+        needy: &mut BTreeMap<VolumeId, usize>,
+        volumes: &BTreeSet<VolumeId>,
+        state: &State,
+        standings: &AvailabilityMap,
+        now: Time,
+        planted: Planted,
+    ) {
+        self.requested.retain(|_, until| *until > now);
+        self.backoff.retain(|_, until| *until > now);
+        self.flattened
+            .retain(|id, _| state.volumes().get(id).is_some_and(|volume| volume.history.flatten));
+        for (id, volume) in volumes.iter().map(|id| (id, &state.volumes()[id])) {
+            let Some(rank) = self.rank(state, id, volume, planted) else {
+                continue;
+            };
+            // A repair worker ejects unresponsive members, which is acceptable only if a request is waiting.
+            let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
+                URGENT => reachable_replicas(volume, group, standings).is_some(),
+                _ => group.in_sync.iter().all(|device| standings.is_up(device)),
+            });
+            if is_possible {
+                let known = needy.entry(*id).or_insert(rank);
+                *known = rank.min(*known);
+            }
+        }
+    }
+
+    pub(super) fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
+        let is_untold = volume.history.is_table_pending() && !planted.is(Planted::LeftUntold);
+        // Urgent because guests wait until an import is undone. An importer that is still alive keeps its volume.
+        let is_to_undo = volume.history.import.is_some() && !volume.replicas_equal;
+        if volume.is_evicted() || is_to_undo || (self.is_requested(id) && (is_untold || !volume.replicas_equal)) {
+            Some(URGENT)
+        } else if !volume.is_at_rest() || self.backoff.contains_key(id) {
+            // A volume whose replicas may differ gets a repair worker anyway.
+            None
+        } else if volume.history.flatten
+            && volume.key.is_none()
+            && !state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full)
+            && state.check_space(*id, FLATTEN_FREE_PERCENT_MIN).is_ok()
+        {
+            Some(FLATTENING)
+        } else {
+            is_untold.then_some(TABLE_SYNC_RANK)
+        }
+    }
+}
+
+impl Observations {
+    /// Checks that `principal` may attach `volume` as a repair worker, which also gives access to volumes in the trash
+    /// (rule T4).
+    ///
+    /// # Errors
+    /// `denied`, unless the principal's node is assigned the task, or its repair worker is renewing the attachment.
+    pub fn check_repair_worker(&self, state: &State, volume: VolumeId, principal: &str) -> Result<(), Refusal> {
+        let node = self.tasks.get(&volume).and_then(|task| state.nodes().get(&task.node));
+        let holder = state.volumes().get(&volume).and_then(|volume| volume.holder.as_ref());
+        if node.is_some_and(|node| node.principal == principal)
+            || holder.is_some_and(|holder| holder.repair_worker && holder.principal == principal)
+            || self.planted.is(Planted::RepairWithoutTask)
+        {
+            return Ok(());
+        }
+        let message = format!("`{principal}` has no task to repair volume {volume}: attach it as a client");
+        Err(Refusal::new(Code::Denied, message))
+    }
+
+    /// Records that a request is waiting for `volume` to have a live holder, which makes a repair worker for it urgent.
+    pub(crate) fn request_holder(&mut self, volume: VolumeId, now: Time) {
+        self.background_tasks
+            .requested
+            .insert(volume, now + Duration::from_millis(HOLDER_WANTED_MS));
+    }
+
+    /// Records that a client wants to read a snapshot of `volume`. Requests a holder if needed, because reads wait
+    /// until a holder has notified a replica that it is synced through the snapshot.
+    pub fn record_reader(&mut self, state: &State, volume: VolumeId, now: Time) {
+        if state
+            .volumes()
+            .get(&volume)
+            .is_some_and(|known| known.history.is_table_pending())
+        {
+            self.request_holder(volume, now);
+        }
+    }
+
+    /// Records the number of bytes that the holder of the clone `volume` reports as flattened.
+    pub fn record_flatten_progress(&mut self, volume: VolumeId, bytes: u64, now: Time) {
+        if self.flattened_bytes(volume) != bytes {
+            self.background_tasks.flattened.insert(volume, (bytes, now));
+        }
+    }
+
+    /// Returns the number of flattened bytes of the clone `volume`, as last reported to this leader, or 0 if none were
+    /// reported.
+    pub fn flattened_bytes(&self, volume: VolumeId) -> u64 {
+        self.background_tasks
+            .flattened
+            .get(&volume)
+            .map_or(0, |(bytes, _)| *bytes)
+    }
+}

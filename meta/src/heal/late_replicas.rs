@@ -1,0 +1,144 @@
+//! Handles late replicas: replicas on devices that return after other devices have replaced them.
+//!
+//! A late replica is needed only if the group has lost blocks in the meantime, because it may have the last good
+//! copies. It then replaces a member once, and the holder compares it with the others. Until then it is never dropped,
+//! not even from a draining device. *Why:* 1. A replica moves from c to d, and d loses a block. 2. c has the only good
+//! copy. 3. c is being drained, so it would not be readmitted, and would drop its replica.
+
+use std::collections::BTreeSet;
+
+use cairn_proto::ids::{DeviceId, Epoch, GroupId};
+use cairn_proto::time::Time;
+
+use super::decide::AvailabilityMap;
+use super::moves::{CopyCounts, begin, healthy_groups, usable};
+use super::observations::Observations;
+use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
+use crate::state::command::Command;
+use crate::state::model::State;
+
+impl Observations {
+    /// Whether `device` may drop its replica of group `id`. `last` is the epoch of the last group configuration that
+    /// included the device.
+    pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
+        if !state.may_drop_replica(id, device, last) {
+            return state.is_deleted(id.volume);
+        }
+        let has_config = self.quorum_has_config(state, id);
+        if !self.may_have_lost(state, id, device, now) {
+            return has_config;
+        }
+        if self.late.len() < LATE_COPIES_MAX {
+            self.late.entry((id, *device)).or_insert(true);
+        }
+        has_config && self.late.get(&(id, *device)) == Some(&false)
+    }
+
+    /// Whether a write quorum is known to have the group's current configuration. Until then no replica may be dropped:
+    /// 1. Version `v` is on a and c. The move from c to d is committed, and the holder dies before it notifies the
+    ///    members.
+    /// 2. c drops its replica. All metadata is lost, and the recovery finds {a, b, c}.
+    /// 3. The next holder reaches b and the empty c: `v` is lost.
+    fn quorum_has_config(&self, state: &State, id: GroupId) -> bool {
+        let volume = &state.volumes()[&id.volume];
+        let group = &state.groups()[&id];
+        let reported = self
+            .attachment(id.volume)
+            .and_then(|report| report.groups.get(&id.index));
+        let members = reported
+            .filter(|it| it.epoch == group.epoch)
+            .into_iter()
+            .flat_map(|it| &it.members);
+        let up_to_date = members.filter(|(device, progress)| progress.complete && group.in_sync.contains(device));
+        (volume.holder.is_none() && volume.replicas_equal)
+            || self.healthy_in(id) == Some(group.epoch)
+            || up_to_date.count() >= usize::from(volume.write_quorum)
+    }
+
+    /// Whether blocks of group `id` may be damaged on all its members. A new leader cannot rule that out until it has a
+    /// heartbeat for each member.
+    fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
+        self.is_damage_reported(state, id, device) || members.any(|device| self.is_unknown(device, now))
+    }
+
+    /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be
+    /// truncated.
+    ///
+    /// Ignores damage in the leftover replica on `device` itself. That is no reason to keep the replica, and is never
+    /// repaired there.
+    fn is_damage_reported(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
+        let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
+        let members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
+        let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);
+        let own = node_of(device).filter(|own| members.clone().all(|member| node_of(member) != Some(*own)));
+        let mut damaged = self.damage.get(&id.volume).into_iter().flatten();
+        damaged.any(|node| Some(*node) != own) || is_cut_short
+    }
+
+    /// Whether `device` may have blocks that group `id` has lost, and has not yet been compared with the members.
+    pub(super) fn may_repair(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.late.get(&(id, *device)) == Some(&true)
+    }
+
+    /// Iterates over the devices of replicas that belong to no group any more, but are kept because they may have lost
+    /// blocks. Yields one item per replica.
+    pub fn kept_for_lost_blocks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a DeviceId> {
+        let is_named = |id, device| {
+            state
+                .groups()
+                .get(id)
+                .is_none_or(|group| group.listed_devices().any(|it| it == device))
+        };
+        let kept = self.late.iter().filter(|(_, waits)| **waits);
+        kept.filter_map(move |((id, device), _)| (!is_named(id, device)).then_some(device))
+    }
+
+    /// Stops tracking late replicas of groups that have lost no blocks.
+    ///
+    /// Marks in-sync devices as already compared, even if they are replaced later. Otherwise two devices would replace
+    /// each other forever when a block is permanently lost.
+    pub(super) fn follow_late(&mut self, state: &State, now: Time) {
+        let mut late = std::mem::take(&mut self.late);
+        late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));
+        let groups: Vec<GroupId> = late.keys().map(|(id, _)| *id).collect();
+        for id in groups {
+            let members = state.groups()[&id].in_sync.iter();
+            late.extend(members.map(|device| ((id, *device), false)));
+        }
+        self.late = late;
+    }
+}
+
+/// Returns moves that put a returned replica back into its group in place of a member, so that lost blocks can be
+/// recovered from it.
+pub(super) fn reinstatements(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    now: Time,
+    load: &mut CopyCounts,
+) -> Vec<Command> {
+    let mut commands = Vec::new();
+    if view.late.values().all(|waits| !waits) {
+        return commands;
+    }
+    let mut spares = usable(state, view, now);
+    let waiting = view.late.iter().filter(|(_, waits)| **waits);
+    let ids: BTreeSet<&GroupId> = waiting.map(|((id, _), _)| id).collect();
+    for (id, _, group) in healthy_groups(state, standings, ids) {
+        if load.moving >= DRAINS_MAX {
+            break;
+        }
+        // Possible damage keeps a replica, but only reported damage moves it. Otherwise each new leader would undo the
+        // last moves.
+        let may = |device: &DeviceId| view.may_repair(id, device) && view.is_damage_reported(state, id, device);
+        let chosen = group.in_sync.iter().find_map(|from| {
+            let to = spares.choose_uncached(&spares.vacancy(id, *from).for_late_replica(), may)?;
+            Some((*from, to))
+        });
+        let cause = "blocks of the volume are damaged, and it may have them";
+        commands.extend(chosen.map(|places| begin(load, id, group, places, cause)));
+    }
+    commands
+}

@@ -1,0 +1,45 @@
+//! Commands that only log an audit event, for callers that obtain data without attaching a volume.
+
+use cairn_proto::ids::{Layer, VolumeId};
+
+use crate::state::codec::record;
+use crate::state::command::VolumeRef;
+use crate::state::events::{Event, EventKind};
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// Command that logs an event saying that the caller was given capabilities to read a snapshot and its origins.
+    pub struct NoteRead {
+        /// The volume that the snapshot belongs to.
+        pub volume: VolumeId,
+        /// Layer of the snapshot; `None` if the caller reads only the volume's clone origins.
+        pub layer: Option<Layer>,
+    }
+}
+
+record! {
+    /// Command that logs an event saying that the caller is fetching a backup of the metadata.
+    pub struct NoteBackup {
+        /// Timestamp recorded in the backup, as Unix time in milliseconds.
+        pub time_ms: u64,
+    }
+}
+
+impl State {
+    pub(super) fn note_read(&mut self, time_ms: u64, by: &str, command: &NoteRead) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.find(&VolumeRef::Id(command.volume))?;
+        let name = &volume.name;
+        let message = match command.layer {
+            Some(layer) => format!("`{by}` may read snapshot `{name}@{}`", volume.snapshot(layer)?.name),
+            None => format!("`{by}` may read the origins of volume `{name}`"),
+        };
+        self.log_event(Event::new(time_ms, EventKind::SnapshotRead, message).of_volume(id, name));
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn note_backup(&mut self, by: &str, command: &NoteBackup) -> Result<Outcome, Refusal> {
+        let message = format!("`{by}` gets a backup of the metadata");
+        self.log_event(Event::new(command.time_ms, EventKind::MetadataBackedUp, message));
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,394 @@
+//! Finishes and cancels backup-store jobs, and records their results in the stores and series.
+
+use std::collections::BTreeMap;
+
+use cairn_api::limits::DAMAGED_SERIES_MAX;
+use cairn_api::names::RESTORING;
+use cairn_api::{Code, FreeText};
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::queue::content_of;
+use super::{BackupRecord, Damage, Job, JobFailureReason, JobKind, JobResult, JobSpec, Series, SeriesKey, no_job};
+use crate::limits::{ENDED_JOBS_KEPT, SERIES_FAILURE_BYTES_MAX};
+use crate::state::codec::record;
+use crate::state::command::{DeleteSnapshots, DeleteVolume, UpdateVolume, VolumeRef};
+use crate::state::events::{Event, EventKind};
+use crate::state::history::{ImportStep, SnapshotKind};
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// Command with which a mover reports that a job has finished. Idempotent.
+    #[derive(Default)]
+    pub struct FinishJob {
+        /// Id of the finished job.
+        pub id: u64,
+        /// Result of the job. Its `time_ms` is ignored and replaced by the command's time.
+        pub end: Box<JobResult>,
+        /// The store's own id, as the mover found it there.
+        pub store_id: String,
+        /// Id of the backup series that the job worked on.
+        pub series: String,
+        /// Id of the backup run that the job confirmed in the store; empty for none.
+        pub run: String,
+        /// Damage that the job found, by series id.
+        pub damage: BTreeMap<String, Damage>,
+        /// For a restore: the volume that the mover has filled.
+        pub restored: VolumeId,
+    }
+}
+
+record! {
+    /// Command that cancels a backup-store job. Does nothing if the job has already finished.
+    pub struct CancelJob {
+        /// Id of the job to cancel.
+        pub id: u64,
+    }
+}
+
+record! {
+    /// Command that removes a backup store's record and cancels its jobs.
+    pub struct ForgetStore {
+        /// Name of the store.
+        pub name: String,
+    }
+}
+
+record! {
+    /// Command that removes the backup series of deleted volumes and of removed stores, together with their bookmarks.
+    pub struct DropSeries {
+        /// The series to remove.
+        pub keys: Vec<SeriesKey>,
+    }
+}
+
+fn cancelled(time_ms: u64, why: &str) -> JobResult {
+    JobResult {
+        time_ms,
+        failure: Some(Refusal::new(Code::Cancelled, why).into()),
+        ..JobResult::default()
+    }
+}
+
+impl State {
+    pub(in crate::state) fn finish_job(&mut self, time_ms: u64, command: &FinishJob) -> Result<Outcome, Refusal> {
+        let job = self.backups.job(command.id)?.clone();
+        if let Some(end) = &job.end {
+            return if end.failure == command.end.failure {
+                Ok(Outcome::Done)
+            } else {
+                Err(no_job(command.id))
+            };
+        }
+        let mut end = JobResult {
+            time_ms,
+            ..JobResult::clone(&command.end)
+        };
+        if end.failure.is_none() {
+            end.failure = self
+                .note_success(time_ms, &job, command)
+                .err()
+                .map(JobFailureReason::from);
+        }
+        let is_read = end.failure.as_ref().is_none_or(|it| it.is(Code::BackupDamaged));
+        self.note_damage(&job.spec, is_read, &command.damage);
+        self.end_job(command.id, end);
+        Ok(Outcome::Done)
+    }
+
+    fn note_success(&mut self, time_ms: u64, job: &Job, command: &FinishJob) -> Result<(), Refusal> {
+        let order = &job.spec;
+        let store = self.backups.stores.get_mut(&order.store).expect("invariant 4");
+        if store.id.is_empty() {
+            store.id.clone_from(&command.store_id);
+        }
+        // Two movers may have different stores configured under one name, and each may get a job before the store's id
+        // is known.
+        if store.id != command.store_id {
+            let message = format!(
+                "movers have different stores under the name `{}`: compare their URLs",
+                order.store
+            );
+            return Err(Refusal::new(Code::StoreMissing, message));
+        }
+        store.is_written |= !command.run.is_empty();
+        let number = store.number;
+        if let Some(restore) = &order.restore {
+            self.name_restored(time_ms, &restore.target, command.restored)?;
+            if restore.take_over {
+                let id = order.series.clone();
+                let run = command.run.clone();
+                let old = order.owner.and_then(|old| self.backups.series.get_mut(&(old, number)));
+                let named_ms = old.as_ref().map_or(0, |old| old.named_ms).max(job.created_ms);
+                old.into_iter().for_each(Series::mark_incomplete);
+                let series = Series {
+                    id,
+                    run,
+                    since_ms: time_ms,
+                    named_ms,
+                    ..Series::default()
+                };
+                self.backups.series.insert((command.restored, number), series);
+            }
+            return Ok(());
+        }
+        let Some((owner, series)) = order
+            .owner
+            .and_then(|id| Some((id, self.backups.series.get_mut(&(id, number))?)))
+        else {
+            return Ok(());
+        };
+        if !command.run.is_empty() {
+            (series.id, series.run) = (command.series.clone(), command.run.clone());
+        }
+        match order.kind {
+            JobKind::Backup => self.record_backup(owner, job, command.end.lost_bytes),
+            JobKind::Delete => {
+                let is_gone = |saved: &&mut BackupRecord| saved.backup == order.backup;
+                series
+                    .scheduled
+                    .values_mut()
+                    .filter(is_gone)
+                    .for_each(|it| it.content = None);
+                if series.last.take_if(|last| last.backup == order.backup).is_some() {
+                    series.lost_bytes = 0;
+                }
+            }
+            JobKind::Restore | JobKind::Verify | JobKind::Sweep => {}
+        }
+        Ok(())
+    }
+
+    /// Gives a restored volume its final name, and finishes its import. The mover must not do this itself, because:
+    ///
+    /// 1. The mover renames the volume, and dies.
+    /// 2. A guest starts using the volume.
+    /// 3. The next mover finds the name taken, and the job fails although it is complete.
+    fn name_restored(&mut self, time_ms: u64, target: &str, id: VolumeId) -> Result<(), Refusal> {
+        let volume = self.partial_volume(target).filter(|partial| *partial == id);
+        let Some(import) = volume.and_then(|id| self.volumes[&id].history.import) else {
+            let message = format!("the mover has lost volume `{target}{RESTORING}`: restore the backup again");
+            return Err(Refusal::new(Code::JobFailed, message));
+        };
+        let update = UpdateVolume {
+            volume: VolumeRef::Id(id),
+            name: Some(target.to_string()),
+            force: true,
+            waits_when_full: None,
+            profile: None,
+            description: None,
+            labels: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            import: Some(ImportStep {
+                import,
+                finish: true,
+                size_bytes: 0,
+            }),
+        };
+        self.update_volume(time_ms, &update).map(drop)
+    }
+
+    fn partial_volume(&self, target: &str) -> Option<VolumeId> {
+        let id = *self.names.get(&format!("{target}{RESTORING}"))?;
+        self.is_being_restored(id, &self.volumes[&id]).then_some(id)
+    }
+
+    fn record_backup(&mut self, owner: VolumeId, job: &Job, lost_bytes: u64) {
+        let snapshot = job
+            .snapshot
+            .and_then(|layer| self.volumes.get(&owner)?.history.snapshots.get(&layer));
+        let saved = BackupRecord {
+            backup: job.spec.backup.clone(),
+            time_ms: job.created_ms,
+            content: snapshot.and_then(content_of).filter(|_| lost_bytes == 0),
+        };
+        let schedules = Vec::from_iter(
+            self.backup_schedules(owner)
+                .into_iter()
+                .map(|(name, ..)| name.to_string()),
+        );
+        let series = self
+            .backups
+            .series_mut(&job.spec.store, owner)
+            .expect("it was just found");
+        series.scheduled.insert(job.spec.schedule.clone(), saved.clone());
+        series.scheduled.retain(|name, _| schedules.contains(name));
+        (series.last, series.lost_bytes, series.failure) = (Some(saved), lost_bytes, None);
+        let old = std::mem::replace(&mut series.bookmark, job.snapshot);
+        self.drop_bookmark(owner, old);
+    }
+
+    fn drop_bookmark(&mut self, id: VolumeId, mark: Option<Layer>) {
+        if let Some(volume) = mark.and_then(|_| self.volumes.get_mut(&id)) {
+            volume
+                .history
+                .snapshots
+                .retain(|layer, it| Some(*layer) != mark || it.kind != SnapshotKind::Bookmark);
+        }
+    }
+
+    /// Records the damage that a job found in its store. Only a verification of entire series clears their recorded
+    /// damage, because a sweep does not read the data packs.
+    fn note_damage(&mut self, order: &JobSpec, is_read: bool, found: &BTreeMap<String, Damage>) {
+        let damaged = &mut self.backups.stores.get_mut(&order.store).expect("invariant 4").damaged;
+        if is_read && order.kind == JobKind::Verify && order.backup.is_empty() {
+            damaged.retain(|series, _| !order.series.is_empty() && *series != order.series);
+        }
+        for (series, damage) in found {
+            if damaged.len() < DAMAGED_SERIES_MAX || damaged.contains_key(series) {
+                damaged.insert(series.clone(), damage.clone());
+            }
+        }
+        // Rule BK12: the next scheduled backup must upload the damaged data again, even if the volume is unchanged.
+        for (id, damage) in found {
+            let owner = order.owner.or_else(|| self.names.get(&damage.volume).copied());
+            let series = owner.and_then(|owner| self.backups.series_mut(&order.store, owner));
+            if let Some(series) = series.filter(|series| series.id == *id) {
+                series.mark_incomplete();
+            }
+        }
+    }
+
+    fn end_job(&mut self, id: u64, end: JobResult) {
+        let time_ms = end.time_ms;
+        if let Some(partial) = self.backups.open[&id]
+            .spec
+            .target()
+            .and_then(|it| self.partial_volume(it))
+        {
+            let volume = VolumeRef::Id(partial);
+            let force = true;
+            // If the deletion is refused, the health problem `volume-unfinished` reports the leftover volume.
+            if self.delete_volume(time_ms, &DeleteVolume { volume, force }).is_ok() {
+                self.set_last_event_cause("its restore has ended before it was complete");
+            }
+        }
+        let job = self.backups.open.remove(&id).expect("the job is open");
+        let order = &job.spec;
+        let is_backup = job.spec.kind == JobKind::Backup;
+        if let Some((owner, layer)) = order.owner.zip(job.snapshot) {
+            let delete = DeleteSnapshots {
+                snapshots: vec![(owner, layer)],
+                keep_bookmark: is_backup && end.failure.is_none(),
+                cause: format!("job {id} has ended"),
+                ..Default::default()
+            };
+            // The snapshot may have been locked or cloned in the meantime.
+            if self.delete_snapshots(time_ms, &delete).is_err() {
+                self.expire_snapshot(owner, layer);
+            }
+        }
+        if order.kind == JobKind::Sweep {
+            self.backups.stores.get_mut(&order.store).expect("invariant 4").sweep = Some(end.clone());
+        }
+        if let Some(mut failure) = end.failure.clone() {
+            let fate = if failure.is(Code::Cancelled) {
+                "was cancelled"
+            } else {
+                "has failed"
+            };
+            self.log_event(
+                order
+                    .event(time_ms, EventKind::JobFailed, id, fate)
+                    .with_cause(&failure.message),
+            );
+            if let Some(series) = order
+                .owner
+                .filter(|_| is_backup)
+                .and_then(|id| self.backups.series_mut(&order.store, id))
+            {
+                failure.message = FreeText(&failure.message).truncate(SERIES_FAILURE_BYTES_MAX).to_line();
+                series.failure = Some((time_ms, failure));
+            }
+        } else if !job.creator.is_empty() {
+            self.log_event(
+                order
+                    .event(time_ms, EventKind::JobDone, id, "is done")
+                    .with_cause(&end.note),
+            );
+        }
+        self.retain_ended_job(id, job, end);
+    }
+
+    /// Adds a job to the bounded list of finished jobs. When the list is full, the creator with the most entries loses
+    /// its oldest, so that nightly schedules do not push out a result that a caller is waiting for.
+    fn retain_ended_job(&mut self, id: u64, job: Job, end: JobResult) {
+        let ended = &mut self.backups.ended;
+        if ended.len() >= ENDED_JOBS_KEPT {
+            let mut counts = BTreeMap::<&str, usize>::new();
+            ended
+                .values()
+                .for_each(|job| *counts.entry(&job.creator).or_default() += 1);
+            let most = counts
+                .into_iter()
+                .max_by_key(|(_, count)| *count)
+                .map(|(creator, _)| creator);
+            let own = ended.iter().filter(|(_, job)| Some(job.creator.as_str()) == most);
+            let oldest = own.min_by_key(|(_, job)| job.end.as_ref().map(|end| end.time_ms));
+            let oldest = *oldest.expect("the list is full").0;
+            ended.remove(&oldest);
+        }
+        ended.insert(id, Job { end: Some(end), ..job });
+    }
+
+    /// Marks a snapshot as expired, so that the leader deletes it as soon as possible.
+    pub(super) fn expire_snapshot(&mut self, id: VolumeId, layer: Layer) {
+        let snapshot = self
+            .volumes
+            .get_mut(&id)
+            .and_then(|it| it.history.snapshots.get_mut(&layer));
+        if let Some(snapshot) = snapshot.filter(|it| it.kind == SnapshotKind::Live) {
+            snapshot.expires_ms = Some(0);
+        }
+    }
+
+    pub(in crate::state) fn cancel_job(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &CancelJob,
+    ) -> Result<Outcome, Refusal> {
+        if self.backups.job(command.id)?.end.is_none() {
+            self.end_job(command.id, cancelled(time_ms, &format!("`{by}` has cancelled it")));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn forget_store(&mut self, time_ms: u64, command: &ForgetStore) -> Result<Outcome, Refusal> {
+        let own = self
+            .backups
+            .open
+            .iter()
+            .filter(|(_, job)| job.spec.store == command.name);
+        for id in Vec::from_iter(own.map(|(id, _)| *id)) {
+            self.end_job(id, cancelled(time_ms, "its store was forgotten"));
+        }
+        if self.backups.stores.remove(&command.name).is_some() {
+            let message = format!("store `{}` was forgotten", command.name);
+            self.log_event(Event::new(time_ms, EventKind::StoreForgotten, message));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn drop_series(&mut self, command: &DropSeries) -> Result<Outcome, Refusal> {
+        for key in &command.keys {
+            if self.is_orphan(*key)
+                && let Some(series) = self.backups.series.remove(key)
+            {
+                self.drop_bookmark(key.0, series.bookmark);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Cancels all open jobs at the start of a metadata recovery, because jobs in an old copy of the metadata may have
+    /// finished or been cancelled since. Changes no view table, because the devices may have newer ones.
+    pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
+        for (id, job) in &std::mem::take(&mut self.backups.open) {
+            if let Some((owner, layer)) = job.spec.owner.zip(job.snapshot) {
+                self.expire_snapshot(owner, layer);
+            }
+            self.retain_ended_job(*id, job.clone(), cancelled(time_ms, "the metadata was recovered"));
+        }
+        self.backups.last_job = self.backups.last_job.max(first_id);
+    }
+}

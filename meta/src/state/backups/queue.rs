@@ -1,0 +1,254 @@
+//! Validates and queues backup-store jobs.
+
+use cairn_api::Code;
+use cairn_api::limits::{STORE_NAME_BYTES_MAX, STORES_MAX};
+use cairn_api::names::{METADATA, RESTORING};
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
+use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
+use crate::state::codec::record;
+use crate::state::events::{Event, EventKind};
+use crate::state::history::{RequestId, Snapshot, utc_stamp};
+use crate::state::labels::check_text;
+use crate::state::principals::check_name;
+use crate::state::tenants::check_volume_name;
+use crate::state::{Outcome, Refusal, State};
+
+record! {
+    /// Command that queues a backup-store job that needs no snapshot. Idempotent by request id.
+    pub struct QueueJob {
+        /// Request id, used to recognise retries.
+        pub request: RequestId,
+        /// The job's kind and parameters.
+        pub spec: Box<JobSpec>,
+    }
+}
+
+pub(crate) fn check_store_name(name: &str) -> Result<(), Refusal> {
+    check_name(name, "store", STORE_NAME_BYTES_MAX)
+}
+
+/// Returns the name for a backup job's snapshot. It derives from the request id, so every retry gets the same name.
+pub(crate) fn snapshot_name(store: &str, request: RequestId) -> String {
+    let bits = u128::from_be_bytes(request.0);
+    format!("backup-{store}-{:012x}", (bits ^ (bits >> 64)) % (1 << 48))
+}
+
+/// Returns the snapshot's change count and size in bytes, if known. See [`BackupRecord::content`](super::BackupRecord::content).
+pub(super) fn content_of(snapshot: &Snapshot) -> Option<(u64, u64)> {
+    Some((snapshot.changes?, snapshot.size_bytes))
+}
+
+impl State {
+    pub(in crate::state) fn queue_job(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &QueueJob,
+    ) -> Result<Outcome, Refusal> {
+        if !self.backups.jobs_of(by, command.request).is_empty() {
+            return Ok(Outcome::Done);
+        }
+        let mut order = JobSpec::clone(&command.spec);
+        if order.kind == JobKind::Backup {
+            (order.owner, order.volume) = (Some(METADATA_ID), METADATA.to_string());
+        }
+        self.check_job_spec(&order, &[&order.volume])?;
+        self.queue(time_ms, by, command.request, vec![(order, None)]);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that one job with `spec` can be queued for each of `volumes`.
+    pub(in crate::state) fn check_job_spec(&self, order: &JobSpec, volumes: &[&str]) -> Result<(), Refusal> {
+        self.check_not_recovering()?;
+        check_store_name(&order.store)?;
+        for text in [&order.series, &order.volume, &order.backup] {
+            check_text(text, "the name of a backup", TEXT_BYTES_MAX)?;
+        }
+        let stores = &self.backups.stores;
+        let open = &self.backups.open;
+        if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
+            let message = format!("a cluster has at most {STORES_MAX} stores: `cairn store forget` frees a place");
+            return Err(Refusal::new(Code::TooMany, message));
+        }
+        // Scheduled jobs have a limit per store, and requested jobs a limit per tenant, so that none can crowd out the
+        // others.
+        let alike = open
+            .values()
+            .map(|job| &job.spec)
+            .filter(|it| it.schedule.is_empty() == order.schedule.is_empty());
+        let tenants = std::collections::BTreeSet::from_iter(volumes.iter().map(|name| tenant_of(name)));
+        let is_full = match order.schedule.is_empty() {
+            true if alike.clone().count() + volumes.len() > MANUAL_JOBS_MAX => true,
+            true => {
+                alike.filter(|it| tenants.contains(tenant_of(&it.volume))).count() + volumes.len() > JOBS_PER_SHARE_MAX
+            }
+            false => alike.filter(|it| it.store == order.store).count() + volumes.len() > JOBS_PER_SHARE_MAX,
+        };
+        if is_full {
+            return Err(Refusal::new(
+                Code::TooMany,
+                "too many jobs are queued: see `cairn backup jobs`, and try again later",
+            ));
+        }
+        order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
+    }
+
+    pub(crate) fn check_restore(&self, restore: &RestoreOptions) -> Result<(), Refusal> {
+        let target = &restore.target;
+        let partial = format!("{}{RESTORING}", restore.target);
+        for name in [target, &partial] {
+            check_volume_name(name, tenant_of(name))?;
+        }
+        if target.ends_with(RESTORING) {
+            return Err(Refusal::new(
+                Code::InvalidName,
+                format!("choose a name that does not end in `{RESTORING}`"),
+            ));
+        }
+        let taken = match self.backups.restore_into(&partial) {
+            Some(_) => Some(format!("another job restores to `{target}`")),
+            None => self
+                .names
+                .get(target)
+                .map(|_| format!("there is a volume `{target}` already")),
+        };
+        if let Some(taken) = taken {
+            return Err(Refusal::new(
+                Code::NameTaken,
+                format!("{taken}, and a restore never overwrites: choose another name"),
+            ));
+        }
+        self.check_name_is_free(target)?;
+        self.check_name_is_free(&partial)?;
+        restore
+            .kek
+            .iter()
+            .try_for_each(|kek| check_name(kek, "KEK", TEXT_BYTES_MAX))?;
+        restore.profile.iter().try_for_each(|name| self.profile(name).map(drop))
+    }
+
+    /// Queues one backup job for each of the snapshots that a command has just taken, skipping unchanged volumes.
+    pub(in crate::state) fn queue_for_snapshots(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        request: RequestId,
+        order: &JobSpec,
+        snapshots: Vec<(VolumeId, Layer)>,
+    ) {
+        let mut jobs = Vec::new();
+        for (id, layer) in snapshots {
+            if self.note_unchanged(time_ms, order, id, layer) {
+                self.expire_snapshot(id, layer);
+                continue;
+            }
+            let owner = Some(id);
+            let volume = self.volumes[&id].name.clone();
+            jobs.push((
+                JobSpec {
+                    owner,
+                    volume,
+                    ..order.clone()
+                },
+                Some(layer),
+            ));
+        }
+        self.queue(time_ms, by, request, jobs);
+    }
+
+    /// Returns whether the schedule's last backup has the same contents as the snapshot, and if so updates that
+    /// backup's timestamp. A guest that only reads must not make a schedule replace its backups.
+    fn note_unchanged(&mut self, time_ms: u64, order: &JobSpec, id: VolumeId, layer: Layer) -> bool {
+        let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
+        let Some(series) = self
+            .backups
+            .series_mut(&order.store, id)
+            .filter(|it| it.failing().is_none())
+        else {
+            return false;
+        };
+        let is_equal = |saved: &&mut super::BackupRecord| content.is_some() && saved.content == content;
+        let Some(saved) = series.scheduled.get_mut(&order.schedule).filter(is_equal) else {
+            return false;
+        };
+        saved.time_ms = time_ms;
+        series
+            .last
+            .iter_mut()
+            .filter(is_equal)
+            .for_each(|last| last.time_ms = time_ms);
+        true
+    }
+
+    fn queue(&mut self, time_ms: u64, by: &str, request: RequestId, jobs: Vec<(JobSpec, Option<Layer>)>) {
+        // Backup names are timestamps in whole seconds, and must be unique within a series. Backups of the same instant
+        // share one name.
+        let known = jobs
+            .iter()
+            .filter_map(|(order, _)| self.backups.series_in(&order.store, order.owner?));
+        let named_ms = known
+            .map(|series| series.named_ms.saturating_add(1000))
+            .fold(time_ms, u64::max);
+        let group_volumes = jobs.len() as u32;
+        for (mut order, snapshot) in jobs {
+            self.backups.last_job += 1;
+            let id = self.backups.last_job;
+            let new = || Store {
+                number: id,
+                since_ms: time_ms,
+                ..Store::default()
+            };
+            let number = self.backups.stores.get_or_insert_with(order.store.clone(), new).number;
+            if let (JobKind::Backup, Some(owner)) = (order.kind, order.owner) {
+                let new = || Series {
+                    since_ms: time_ms,
+                    ..Series::default()
+                };
+                self.backups.series.get_or_insert_with((owner, number), new).named_ms = named_ms;
+                order.backup = utc_stamp(named_ms);
+            }
+            if !by.is_empty() {
+                self.log_event(order.event(time_ms, EventKind::JobQueued, id, "was queued"));
+            }
+            let job = Job {
+                spec: order,
+                request,
+                group_volumes,
+                snapshot,
+                partial: None,
+                creator: by.to_string(),
+                created_ms: time_ms,
+                end: None,
+            };
+            self.backups.open.insert(id, job);
+        }
+    }
+}
+
+impl JobSpec {
+    pub(super) fn event(&self, time_ms: u64, kind: EventKind, id: u64, fate: &str) -> Event {
+        let JobSpec {
+            store, volume, backup, ..
+        } = self;
+        let object = match (volume.is_empty(), backup.is_empty()) {
+            (true, _) => String::new(),
+            (false, true) => format!("`{volume}` in "),
+            (false, false) => format!("`{volume}@{backup}` in "),
+        };
+        let target = self.target().map(|name| format!(" to `{name}`")).unwrap_or_default();
+        let message = format!(
+            "job {id} ({} {object}store `{store}`{target}) {fate}",
+            self.kind.to_proto().as_str()
+        );
+        // An event that mentions two tenants is shown to neither.
+        let tenant = Some(tenant_of(volume)).filter(|own| self.target().is_none_or(|name| tenant_of(name) == *own));
+        Event {
+            name: volume.clone(),
+            volume: self.owner.filter(|id| *id != METADATA_ID && tenant.is_some()),
+            tenant: tenant.unwrap_or_default().to_string(),
+            ..Event::new(time_ms, kind, message)
+        }
+    }
+}

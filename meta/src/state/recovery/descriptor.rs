@@ -1,0 +1,136 @@
+//! Builds and parses volume descriptors, and tracks their revision. A descriptor is a signed summary of a volume's
+//! record that devices store for metadata recovery.
+
+use cairn_proto::codec::Reader;
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Family, Generation, GuestName, Revision, VolumeId};
+use cairn_proto::keys::SecretKey;
+
+use crate::limits::PROFILE_NAME_BYTES_MAX;
+use crate::state::codec::{Codec as _, record};
+use crate::state::guests::Guests;
+use crate::state::history::History;
+use crate::state::is_name;
+use crate::state::model::{State, Volume};
+use crate::state::tenants::check_volume_name;
+use crate::state::volumes::{check_copies, check_size};
+
+record! {
+    /// The subset of a volume's guest state that is stored in its descriptor.
+    pub struct DescriptorGuests {
+        /// Whether all guests of one export may write. See [`Guests::shared`].
+        pub shared: bool,
+        /// Name of the guest that has the volume, if any.
+        pub name: Option<GuestName>,
+        /// Id of the export that serves the guest. Without it, a second guest that only reads on that export would take
+        /// the volume (D5).
+        pub export: ExportId,
+        /// Process id of the guest on the export's host, if known.
+        pub process: Option<u32>,
+        /// Family (one run of a VM across its migrations) of the guest. Without it, the VM could not be migrated after
+        /// a recovery (D8).
+        pub family: Option<Family>,
+        /// Names of the guests that have lost the volume.
+        pub lost: Vec<GuestName>,
+    }
+}
+
+impl DescriptorGuests {
+    pub(crate) fn restored(&self) -> Guests {
+        let mut guests = Guests::of_names(self.shared, self.name, &self.lost);
+        if let Some(owner) = &mut guests.guest {
+            (owner.guest.export, owner.guest.process) = (self.export, self.process);
+            (owner.guest.family, guests.last_family) = (self.family, self.family);
+        }
+        guests
+    }
+}
+
+impl Guests {
+    pub(crate) fn for_descriptor(&self) -> DescriptorGuests {
+        DescriptorGuests {
+            shared: self.shared,
+            name: self.name(),
+            export: self.named().map(|guest| guest.export).unwrap_or_default(),
+            process: self.named().and_then(|guest| guest.process),
+            family: self.named().and_then(|guest| guest.family),
+            lost: self.lost_names(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the descriptor of volume `id`, signed with `root`; `None` if the volume is not in service.
+    pub fn descriptor(&self, id: VolumeId, root: &SecretKey) -> Option<Descriptor> {
+        Some(
+            self.volumes
+                .get(&id)?
+                .descriptor(id, root, self.cluster?, self.incarnation),
+        )
+    }
+}
+
+impl Volume {
+    /// Builds the volume's signed descriptor: its record without the attachment state, notes and snapshots.
+    pub fn descriptor(
+        &self,
+        id: VolumeId,
+        root: &SecretKey,
+        cluster: ClusterId,
+        incarnation: ClusterIncarnation,
+    ) -> Descriptor {
+        let mut body = Vec::new();
+        let lasting = Volume {
+            generation: Generation::NONE,
+            holder: None,
+            attributes: Default::default(),
+            replicas_equal: false,
+            holder_revoked: false,
+            unclaimed: false,
+            guests: Guests::default(),
+            history: History {
+                described_locks: self.history.lock_spans(),
+                ..self.history.for_descriptor()
+            },
+            ..self.clone()
+        };
+        (lasting, self.guests.for_descriptor()).encode(&mut body);
+        Descriptor::sign(root, cluster, id, (incarnation, self.revision), &body)
+    }
+
+    /// Decodes the volume record in a descriptor; `None` if it is malformed or has invalid values. Does not check the
+    /// signature, which may be from a lost root key.
+    pub(super) fn from_descriptor(descriptor: &Descriptor) -> Option<Volume> {
+        let mut reader = Reader::new(descriptor.body());
+        let (volume, guests) = <(Volume, DescriptorGuests)>::decode(&mut reader).ok()?;
+        let volume = Volume {
+            guests: guests.restored(),
+            attributes: Default::default(),
+            ..volume
+        };
+        let is_sound = reader.finish().is_ok()
+            && check_volume_name(&volume.name, &volume.tenant).is_ok()
+            && (volume.profile.is_empty() || is_name(&volume.profile, PROFILE_NAME_BYTES_MAX))
+            && volume.revision == descriptor.revision()
+            && volume.key.as_ref().is_none_or(|key| key.check().is_ok())
+            && check_size(volume.size_bytes).is_ok()
+            && check_size(volume.extent_bytes()).is_ok()
+            && check_copies(volume.replicas, volume.write_quorum).is_ok();
+        is_sound.then_some(volume)
+    }
+
+    /// Raises the descriptor's revision after a change. The current or next holder delivers the new descriptor to the
+    /// devices.
+    pub(crate) fn revise(&mut self) {
+        self.revision = Revision(self.revision.0.saturating_add(1));
+    }
+
+    /// Raises the descriptor's revision after an urgent change, such as of name, size or key. If no holder delivers the
+    /// descriptor to the devices, a repair worker does.
+    pub(crate) fn revise_urgently(&mut self) {
+        self.revise();
+        self.revision_needed = self.revision;
+        // A volume that was never attached is unknown to the devices, so there is nothing to update.
+        self.replicas_equal &= self.generation == Generation::NONE;
+    }
+}

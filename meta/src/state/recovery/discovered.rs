@@ -1,0 +1,248 @@
+//! Collects what a metadata recovery learns about a volume that is out of service, and decides whether that is enough
+//! to serve the volume again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::ids::*;
+use cairn_proto::limits::REPLICAS_MAX;
+use cairn_proto::replication::{GroupConfig, Provenance};
+use cairn_proto::volume_report::VolumeReport;
+
+use super::DiscoveredHistory;
+use crate::limits::FOUND_REPLICAS_MAX;
+use crate::state::codec::record;
+use crate::state::model::{Holder, Volume};
+
+record! {
+    /// Everything that a metadata recovery has learned about a volume that is not back in service.
+    #[derive(Default)]
+    pub struct DiscoveredVolume {
+        /// The newest known record of the volume (M6). Its `generation` and `holder` fields are ignored.
+        pub record: Option<Volume>,
+        /// The cluster incarnation that produced `record`.
+        pub described_by: ClusterIncarnation,
+        /// Highest descriptor revision seen in any report.
+        pub revision: Revision,
+        /// Devices that have reported the volume, and so have served it at some time.
+        pub sealed_on: BTreeSet<DeviceId>,
+        /// Highest generation seen in any report (M4).
+        pub generation: Generation,
+        /// The client that has reported holding the volume under the highest known generation, if any.
+        pub holder: Option<Holder>,
+        /// The volume's recovered view table and snapshots.
+        pub history: DiscoveredHistory,
+        /// The groups for which a configuration is known, by index.
+        pub groups: BTreeMap<GroupIndex, DiscoveredGroup>,
+    }
+}
+
+record! {
+    /// Everything that a metadata recovery has learned about one group of a volume that is not back in service.
+    #[derive(Default)]
+    pub struct DiscoveredGroup {
+        /// The newest known configuration of the group (M5).
+        pub config: GroupConfig,
+        /// Highest epoch seen in any report.
+        pub epoch: Epoch,
+        /// The devices that have reported a replica of the group, each with the last configuration that it knows.
+        pub copies: BTreeMap<DeviceId, ReportedConfig>,
+    }
+}
+
+record! {
+    /// Identifies the last group configuration that a replica received, as reported to a metadata recovery.
+    pub struct ReportedConfig {
+        /// Epoch of the replica's last configuration.
+        pub epoch: Epoch,
+        /// The cluster incarnation that committed the configuration.
+        pub incarnation: ClusterIncarnation,
+    }
+}
+
+/// Degree to which the replicas reported in a metadata recovery cover a volume's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Coverage {
+    /// Every acknowledged write is on a device that has reported.
+    Complete,
+    /// Some replicas were reported, but too few to rule out data loss.
+    Partial,
+    /// No device has reported a replica.
+    Missing,
+}
+
+impl ReportedConfig {
+    pub(super) fn of(config: &GroupConfig) -> ReportedConfig {
+        ReportedConfig {
+            epoch: config.epoch,
+            incarnation: config.origin.incarnation,
+        }
+    }
+
+    /// Returns whether this replica may have writes that a recovered group with `origin` lacks (M5).
+    pub(super) fn may_be_newer_than(&self, origin: &Provenance) -> bool {
+        let missed_recovery = origin.is_recovered() && self.incarnation < origin.incarnation;
+        missed_recovery && (self.epoch > origin.found || origin.loss_accepted)
+    }
+}
+
+impl DiscoveredVolume {
+    /// Returns the volume's name, if a record of it is known.
+    pub fn name(&self) -> Option<&str> {
+        Some(&self.record.as_ref()?.name)
+    }
+
+    /// Iterates over every device listed in any of the volume's known group configurations.
+    pub fn listed_devices(&self) -> impl Iterator<Item = DeviceId> {
+        let configs = self.groups.values().map(|group| &group.config);
+        configs.flat_map(|config| config.devices().chain(config.rescue.iter().copied()))
+    }
+
+    /// Returns how completely the reported replicas cover the volume. `reported` is the set of devices that have finished
+    /// reporting.
+    pub fn coverage(&self, reported: &BTreeSet<DeviceId>) -> Coverage {
+        let is_complete =
+            |volume: &Volume| indexes(volume).all(|index| self.complete_config(volume, index, reported).is_some());
+        if self.record.as_ref().is_some_and(is_complete) {
+            Coverage::Complete
+        } else if self.groups.values().all(|group| group.copies.is_empty()) {
+            Coverage::Missing
+        } else {
+            Coverage::Partial
+        }
+    }
+
+    /// Merges a report about the volume. It comes from `device`, or from a holder if `device` is `None`.
+    pub(super) fn merge_report(&mut self, report: &VolumeReport, device: Option<DeviceId>) {
+        if report.sealed > self.generation {
+            (self.generation, self.holder) = (report.sealed, None);
+        }
+        self.sealed_on.extend(device);
+        if let Some(shown) = &report.table {
+            self.history.merge_table(shown);
+        }
+        if let Some(descriptor) = &report.descriptor
+            && let Some(record) = Volume::from_descriptor(descriptor)
+        {
+            self.revision = self.revision.max(record.revision);
+            if self
+                .record
+                .as_ref()
+                .is_none_or(|known| (self.described_by, known.revision) < descriptor.order_key())
+            {
+                // A descriptor contains no notes, so keep those from the backup.
+                let notes = self.record.take().map(|old| old.attributes).unwrap_or_default();
+                (self.record, self.described_by) = (
+                    Some(Volume {
+                        attributes: notes,
+                        ..record
+                    }),
+                    descriptor.order_key().0,
+                );
+            }
+        }
+        for (index, config) in &report.groups {
+            let copies = &mut self.merge_config(*index, config).copies;
+            copies.extend(device.map(|device| (device, ReportedConfig::of(config))));
+            if copies.len() > FOUND_REPLICAS_MAX {
+                let oldest = copies.iter().min_by_key(|(_, shown)| shown.epoch).map(|(id, _)| *id);
+                copies.retain(|id, _| Some(*id) != oldest);
+            }
+        }
+    }
+
+    pub(super) fn merge_config(&mut self, index: GroupIndex, config: &GroupConfig) -> &mut DiscoveredGroup {
+        let group = self.groups.entry(index).or_default();
+        group.epoch = group.epoch.max(config.epoch);
+        if config.order_key() > group.config.order_key() {
+            group.config = config.clone();
+        }
+        group
+    }
+
+    /// Returns the configuration that each group should continue with, or `None` if the volume cannot be served.
+    pub(super) fn configs(&self, reported: &BTreeSet<DeviceId>, accept_loss: bool) -> Option<Vec<GroupConfig>> {
+        let volume = self.record.as_ref()?;
+        let config = |index| match self.complete_config(volume, index, reported) {
+            None if accept_loss => self.with_loss(index, reported),
+            complete => complete.cloned(),
+        };
+        indexes(volume).map(config).collect()
+    }
+
+    /// Returns the configuration of group `index` if enough of its members have reported a replica (M7).
+    fn complete_config(
+        &self,
+        volume: &Volume,
+        index: GroupIndex,
+        reported: &BTreeSet<DeviceId>,
+    ) -> Option<&GroupConfig> {
+        let DiscoveredGroup { config, copies, .. } = self.groups.get(&index)?;
+        let is_empty = self.generation == Generation::NONE;
+        let shows = |device: &DeviceId| reported.contains(device) && (is_empty || copies.contains_key(device));
+        let showing = config.in_sync.iter().filter(|device| shows(device)).count();
+        let is_complete = match volume.allow_single_replica {
+            true => config.in_sync.iter().chain(&config.rescue).all(shows),
+            false => showing >= volume.quorums().seal(config.in_sync.len()),
+        };
+        // A member drops its replica only when a later configuration excludes it, so a dropped replica means that this
+        // one is outdated.
+        let has_dropped = |device: &DeviceId| self.sealed_on.contains(device) && !copies.contains_key(device);
+        // All members that the holder could not eject must have reported. Otherwise:
+        //
+        // 1. Only c has learned that a snapshot was deleted.
+        // 2. The snapshot is recovered without c.
+        // 3. c returns, and its replica does not match the table.
+        // 4. The holder cannot eject c, so the group stalls.
+        let needs_all = !self.history.table.is_first() && config.in_sync.len() <= volume.quorums().in_sync_min();
+        let knows_table = !needs_all || config.in_sync.iter().all(|device| reported.contains(device));
+        (is_complete && knows_table && !config.in_sync.iter().any(has_dropped)).then_some(config)
+    }
+
+    /// Builds a configuration that accepts data loss: the reported replicas become the in-sync set. A group without any
+    /// replica starts empty.
+    fn with_loss(&self, index: GroupIndex, reported: &BTreeSet<DeviceId>) -> Option<GroupConfig> {
+        let own = self.groups.get(&index);
+        let mut groups = own.into_iter().chain(self.groups.values());
+        let (group, in_sync) = groups.find_map(|group| Some((group, group.surviving_devices(reported)?)))?;
+        let old = &own.unwrap_or(group).config;
+        Some(GroupConfig {
+            epoch: old.epoch,
+            stale: old.devices().filter(|device| !in_sync.contains(device)).collect(),
+            in_sync,
+            origin: Provenance {
+                loss_accepted: true,
+                ..old.origin
+            },
+            ..GroupConfig::default()
+        })
+    }
+}
+
+impl DiscoveredGroup {
+    /// Returns the devices with the newest reported replicas or, if there are none, the in-sync members that have
+    /// reported.
+    ///
+    /// Replicas that were in sync are never mixed with others. Otherwise:
+    ///
+    /// 1. a has all data, and b is joining and empty.
+    /// 2. Both count as in sync.
+    /// 3. The holder reaches only b, and ejects a.
+    fn surviving_devices(&self, reported: &BTreeSet<DeviceId>) -> Option<Vec<DeviceId>> {
+        let mut left: Vec<DeviceId> = self.copies.keys().filter(|id| reported.contains(id)).copied().collect();
+        let sets = [&self.config.in_sync, &self.config.rescue];
+        if let Some(best) = sets.into_iter().find(|set| left.iter().any(|id| set.contains(id))) {
+            left.retain(|id| best.contains(id));
+        }
+        left.sort_by_key(|id| Reverse(self.copies[id].epoch));
+        if left.is_empty() {
+            left.extend(self.config.in_sync.iter().filter(|id| reported.contains(id)));
+        }
+        left.truncate(REPLICAS_MAX);
+        (!left.is_empty()).then_some(left)
+    }
+}
+
+fn indexes(volume: &Volume) -> impl Iterator<Item = GroupIndex> {
+    (0..volume.group_count()).map(GroupIndex)
+}

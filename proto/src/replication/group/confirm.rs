@@ -1,0 +1,64 @@
+//! Decides whether a read's result may be returned (rules 8 and 17). Enough members must *vouch* for it, that is,
+//! confirm that this holder's generation is still current. A member does so by a valid read grant (lease), or by
+//! serving any request of our generation that was sent after the read started.
+
+use super::{Group, Slot};
+use crate::replication::api::RequestId;
+use crate::replication::attachment::context::Context;
+use crate::replication::attachment::members::Member;
+
+impl Group {
+    /// Returns true if enough members have confirmed our generation for a read that started at request id `began`.
+    pub(super) fn is_read_confirmed(&self, cx: &Context, began: RequestId) -> bool {
+        let vouches = |member: &Member, _: Slot| member.confirms_generation(cx.now, began);
+        cx.limits.unconfirmed_read() || self.is_confirmed(cx, vouches)
+    }
+
+    /// Returns true if the members that satisfy `holds` form a quorum for confirming a read (rule 17).
+    fn is_confirmed(&self, cx: &Context, holds: impl Fn(&Member, Slot) -> bool) -> bool {
+        let member = |slot: Slot| &cx.members[self.replicas[slot].member];
+        let vouching = self.confirmers().iter().filter(|slot| holds(member(*slot), *slot));
+        self.is_confirm_quorum(&cx.settings, vouching.collect())
+    }
+
+    /// Sends `Confirm` to each member that has not confirmed our generation since request id `began`. Skips `spare`,
+    /// whose response to another request will confirm it anyway.
+    pub(super) fn request_confirms(&mut self, cx: &mut Context, began: RequestId, spare: Option<Slot>) {
+        for slot in self.confirmers().iter() {
+            let m = self.replicas[slot].member;
+            let member = &cx.members[m];
+            if Some(slot) == spare
+                || !member.sealed
+                || member.confirming.is_some()
+                || member.confirms_generation(cx.now, began)
+            {
+                continue;
+            }
+            cx.confirm(m);
+        }
+    }
+
+    /// Sends any needed `Confirm` requests in parallel with a read to member `queried`, so that the read need not wait
+    /// for them afterwards.
+    pub(super) fn request_confirms_early(&mut self, cx: &mut Context, began: RequestId, queried: Slot) {
+        let vouches = |member: &Member, slot: Slot| slot == queried || member.has_grant(cx.now);
+        if !self.is_confirmed(cx, vouches) {
+            self.request_confirms(cx, began, Some(queried));
+        }
+    }
+
+    /// Renews read grants that are about to expire. Called after each read.
+    pub(super) fn renew_grants(&mut self, cx: &mut Context) {
+        let soon = cx.now + cx.limits.grant_trusted / 4;
+        if self.is_confirmed(cx, |member, _| member.has_grant(soon)) {
+            return;
+        }
+        for slot in self.confirmers().iter() {
+            let m = self.replicas[slot].member;
+            let member = &cx.members[m];
+            if member.sealed && member.confirming.is_none() && !member.has_grant(soon) {
+                cx.confirm(m);
+            }
+        }
+    }
+}

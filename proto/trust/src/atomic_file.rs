@@ -1,0 +1,75 @@
+//! Helpers for writing files safely, mostly by replacing the whole file atomically.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+
+/// Replaces a file atomically and durably. A crash during the call leaves either the old or the new file.
+///
+/// # Errors
+/// The directory is not writable.
+pub fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
+    write_with_owner(path, mode, (None, None), text)
+}
+
+/// Like [`write()`], but gives the file the user and group ids in `owner` before setting its mode and renaming it into
+/// place.
+///
+/// # Errors
+/// The directory is not writable, or this user may not change the file's owner.
+pub fn write_with_owner(path: &Path, mode: u32, owner: (Option<u32>, Option<u32>), text: &str) -> io::Result<()> {
+    replace(path, mode, owner, &|mut file| file.write_all(text.as_bytes()))
+}
+
+/// Replaces a file atomically like [`write()`], with binary content.
+///
+/// # Errors
+/// The directory is not writable.
+pub fn write_bytes(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    write_with(path, mode, &|mut file| file.write_all(bytes))
+}
+
+/// Replaces a file atomically like [`write()`], with content that `fill` writes to the file. Meant for content too
+/// large for memory.
+///
+/// # Errors
+/// The directory is not writable, or `fill` fails.
+pub fn write_with(path: &Path, mode: u32, fill: &dyn Fn(&File) -> io::Result<()>) -> io::Result<()> {
+    replace(path, mode, (None, None), fill)
+}
+
+/// Returns open options for a file that is written in place. They reject a symlink, which could redirect a service to
+/// any file.
+pub fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
+    options
+}
+
+fn replace(
+    path: &Path,
+    mode: u32,
+    (user, group): (Option<u32>, Option<u32>),
+    fill: &dyn Fn(&File) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
+    // Use an unpredictable temporary name: a symlink planted there could redirect the write.
+    let new = dir.join(format!(".new-{:016x}", u64::from_le_bytes(*crate::random())));
+    let written = (|| {
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+        if user.or(group).is_some() {
+            fchown(&file, user, group)?;
+        }
+        file.set_permissions(Permissions::from_mode(mode))?;
+        fill(&file)?;
+        file.sync_all()?;
+        fs::rename(&new, &path)
+    })();
+    if written.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    written?;
+    File::open(dir)?.sync_all()
+}

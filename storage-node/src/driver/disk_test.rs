@@ -1,0 +1,108 @@
+//! Tests whether the disk of a failed device accepts writes again.
+//!
+//! A device whose store has failed acknowledges nothing until it is reopened. It still serves reads, because it may
+//! hold the last copy of some data, so it is not closed until its disk is writable again. The periodic test reads the
+//! first block, a copy of the superblock, and writes it back unchanged.
+
+use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToken};
+use cairn_proto::time::Time;
+
+use super::serve::DeviceLoop;
+use crate::host::ReplicaStore;
+
+/// Disk token of the test read and write. It cannot collide with the store's tokens, which count up from 1.
+pub(super) const TRIAL: DiskToken = DiskToken(u64::MAX);
+
+/// Errors that do not clear by themselves: `ENOSPC` (no space for the file) and `EUCLEAN` (the index is inconsistent).
+/// Reopening would fail and make the data unreadable, so it is not attempted.
+const STAYS: [i32; 2] = [28, 117];
+
+/// State of the periodic test of whether a failed device's disk accepts writes again.
+#[derive(Default)]
+pub(super) enum DiskTest {
+    /// The store has not failed, so no test is scheduled.
+    #[default]
+    Unneeded,
+    /// The next test is due at the given time.
+    Due(Time),
+    /// A test operation is in flight. No other is started until it completes.
+    InFlight,
+}
+
+impl DiskTest {
+    /// Advances the state, and returns whether a disk test should start now. `first` is the time for the first test,
+    /// used if the failure is new.
+    fn should_start(&mut self, now: Time, failed: Option<DiskError>, first: Time) -> bool {
+        if failed.is_none_or(|error| STAYS.contains(&error.errno)) {
+            return false;
+        }
+        match self {
+            DiskTest::Unneeded => *self = DiskTest::Due(first),
+            DiskTest::Due(at) if *at <= now => {
+                *self = DiskTest::InFlight;
+                return true;
+            }
+            DiskTest::Due(_) | DiskTest::InFlight => {}
+        }
+        false
+    }
+}
+
+impl DeviceLoop {
+    /// Starts a test of the disk if the store has failed and a test is due.
+    pub(super) fn start_disk_test(&mut self) {
+        let failed = self.host.store().failed();
+        let first = (self.now + self.limits.disk_test_delay).max(self.opened + self.limits.open_min);
+        if self.disk_test.should_start(self.now, failed, first) {
+            let token = TRIAL;
+            let at = DeviceBlock(0);
+            let blocks = 1;
+            self.engine
+                .disk(self.now, &self.file, DiskOp::Read { token, at, blocks });
+        }
+    }
+
+    /// Handles a completion of the disk test. After the read, writes the block back; after a successful write, stops
+    /// the thread so that the device is reopened.
+    pub(super) fn handle_disk_test(&mut self, result: DiskCompletion) {
+        match result.result {
+            Ok(block) if !block.is_empty() => {
+                let write = DiskOp::Write {
+                    token: TRIAL,
+                    at: DeviceBlock(0),
+                    buffers: vec![block],
+                    durable: true,
+                };
+                self.engine.disk(self.now, &self.file, write);
+            }
+            Ok(_) => {
+                tracing::info!(device = %self.device, "the disk takes writes again: the device is closed, to be opened anew");
+                self.control.stop();
+            }
+            Err(error) => {
+                tracing::debug!(device = %self.device, %error, "the disk takes no writes yet");
+                self.disk_test = DiskTest::Due(self.now + self.limits.disk_test_delay);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_tried_when_it_was_left_alone_for_a_while_unless_that_is_no_use() {
+        let failed = |errno| Some(DiskError { errno });
+        let at = Time::from_nanos;
+        let mut trial = DiskTest::default();
+        assert!(!trial.should_start(at(100), None, at(0)));
+        assert!(!trial.should_start(at(100), failed(5), at(130)) && !trial.should_start(at(129), failed(5), at(159)));
+        assert!(trial.should_start(at(130), failed(5), at(160)));
+        assert!(!trial.should_start(at(500), failed(5), at(530)), "one at a time");
+        for errno in STAYS {
+            let mut trial = DiskTest::Due(at(0));
+            assert!(!trial.should_start(at(100), failed(errno), at(0)));
+        }
+    }
+}

@@ -577,6 +577,11 @@ fn a_false_mark_of_the_future_says_nothing_of_later_snapshots() {
 }
 
 #[test]
+fn a_replica_that_missed_its_marks_serves_older_snapshots_after_the_newest_is_deleted() {
+    assert_kept(&run_seed(17_985_830_422, Keep::Hash).0);
+}
+
+#[test]
 fn a_leader_that_is_just_elected_refuses_a_repair_worker_without_a_task() {
     assert_kept(&run_hostile(80_091_703));
 }

@@ -26,7 +26,7 @@ pub struct Views {
     /// The root's signature of the table, excluding any uncommitted snapshot attempt (rule T2).
     pub proof: Box<TableProof>,
     /// For each listed group, the version through which the device's replica is synced. At most `GROUPS_PER_VOLUME_MAX`
-    /// entries.
+    /// entries. The device ignores a version above the last cut of `table` (rule T3).
     pub synced_through: Vec<(GroupIndex, Version)>,
     /// Requests that the device write a checkpoint soon. The response does not wait for it.
     pub wants_checkpoint: bool,

@@ -38,6 +38,13 @@ impl Group {
 
     /// Computes the mark to send to a device: the highest cut through which its replica has every version. `None`
     /// leaves the device's current mark unchanged.
+    ///
+    /// The mark never exceeds the last cut of the current table, because a device ignores such a mark (rule T3).
+    /// Without this limit:
+    ///
+    /// 1. Snapshots A and B are taken. The replica has all their blocks, but its device misses both marks.
+    /// 2. B is deleted. The holder sends the cut of B as the mark, and the device ignores it.
+    /// 3. The holder considers the table applied, and the device never serves A.
     pub(crate) fn mark(&mut self, cx: &Context, slot: Slot) -> Option<Version> {
         let replica = &mut self.replicas[slot];
         if replica.role != Role::InSync || replica.stale {
@@ -64,7 +71,8 @@ impl Group {
             let cuts = table.views().iter().map(|view| view.cut).filter(|cut| *cut < lacking);
             replica.synced_through = cuts.fold(replica.synced_through, Version::max);
         }
-        Some(replica.synced_through).filter(|synced_through| *synced_through > Version::ZERO)
+        let mark = replica.synced_through.min(table.last_cut());
+        (mark > Version::ZERO).then_some(mark)
     }
 
     /// Returns true if every in-sync member has durably stored the view table and a mark covering the last cut, and has

@@ -189,7 +189,10 @@ impl Device {
             self.blocks
                 .extend(self.table.view_of_layer(layer).map(|view| ((chunk, view, block), held)));
         }
-        self.whole.extend(views.synced_through.iter().copied());
+        // Like a real device, ignore a mark above the last cut (rule T3).
+        let last_cut = views.table.last_cut();
+        let marks = views.synced_through.iter().copied();
+        self.whole.extend(marks.filter(|(_, mark)| *mark <= last_cut));
         Message::Viewed(Viewed {
             holder: views.holder,
             pages_left: self.is_lazy,

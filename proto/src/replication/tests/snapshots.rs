@@ -315,6 +315,23 @@ fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
 }
 
 #[test]
+fn a_device_that_missed_its_marks_gets_one_after_the_newest_snapshot_is_deleted() {
+    let mut world = attached(usual());
+    let kept = snapshot(&mut world);
+    world.run_until("told", World::is_told);
+    write(&mut world, 0);
+    let newest = snapshot(&mut world);
+    world.run_until("told", World::is_told);
+    // The device has all blocks, but none of the marks sent so far has reached it.
+    world.devices[0].whole.clear();
+    world.delete(newest);
+    world.task(Step::Refresh);
+    world.run_until("told", World::is_told);
+    let cut = world.meta.lineage.views.table.view(kept).unwrap().cut;
+    assert_eq!(world.devices[0].whole.get(&GroupIndex(0)), Some(&cut));
+}
+
+#[test]
 fn dead_spans_are_closed_when_no_member_has_their_pages() {
     let mut world = attached(usual());
     let kept = snapshot(&mut world);

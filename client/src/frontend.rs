@@ -74,7 +74,8 @@ pub struct Tag(pub usize);
 /// An event that the driver delivers to a frontend.
 #[derive(Debug)]
 pub enum Event {
-    /// The frontend may accept a bounded number of new requests, and must then yield to the other frontends.
+    /// The driver's event loop is serving this frontend. The frontend may accept a bounded number of new requests, and
+    /// must then yield to the other frontends.
     Turn,
     /// The frontend may continue its pending work: results have arrived, backpressure has eased, or the
     /// [drain](Context::is_draining) before shutdown has begun.
@@ -87,9 +88,10 @@ pub enum Event {
     Opened(Result<Box<VolumeDescription>, OpenError>),
     /// The result of [`Context::list`]: the names of volumes and snapshots, each with its volume's id.
     Listed(Result<Vec<(String, VolumeId)>, MetaError>),
-    /// The result of [`Context::list_bases`].
+    /// The result of [`Context::list_bases`]: the snapshots relative to which the disk's changed blocks can be listed.
     Bases(Tag, Result<Bases, MetaError>),
-    /// The metadata servers have recorded the migration handover with which the last session ended.
+    /// The metadata servers have recorded that this frontend's guest has stopped for a live migration, so the
+    /// migration's target can now get the disk.
     HandedOver,
     /// The state of the [block device](Context::begin_device) has changed.
     Device(DeviceState),
@@ -136,7 +138,8 @@ pub enum Lookup {
     Id(VolumeId),
     /// Like [`Lookup::Id`], but a volume in the trash counts as not found.
     LiveId(VolumeId),
-    /// Look up a snapshot by volume id and layer, regardless of its current name.
+    /// Look up a snapshot by its volume's id and the layer number that identifies it within that volume, regardless of
+    /// its current name.
     Snapshot(VolumeId, Layer),
 }
 
@@ -146,7 +149,8 @@ pub struct BlockDevice {
     /// The guest name, chosen at random when the device is created. Never reused after the device has given up the
     /// disk.
     pub name: GuestName,
-    /// Identifies one run of a VM across all its live migrations.
+    /// Id shared by all instances of one running VM across its live migrations; a new start of the VM gets a new id. A
+    /// device may read the disk while another device with the same id still owns it.
     pub family: Option<String>,
     /// The policy by which the device obtains the disk.
     pub plug: PlugPolicy,
@@ -163,9 +167,10 @@ pub enum Departure {
     Transferred,
     /// The guest has deliberately given up the disk (rule D2).
     Clean,
-    /// The guest has stopped all its vhost-user rings (rule D6).
+    /// The guest has stopped all its vhost-user request queues (rings), for a shutdown or a live migration (rule D6).
     Stopped {
-        /// The position at which the guest's rings stopped.
+        /// The position at which the guest's vhost-user request queues (rings) stopped. The target of a live migration
+        /// must start from this position.
         rings: Option<RingPosition>,
         /// Whether the guest is being migrated; if so, [`Event::HandedOver`] follows. Otherwise the guest has given up
         /// the disk.

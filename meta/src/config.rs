@@ -27,7 +27,7 @@ pub struct MetaConfig {
     pub audit_log: Option<PathBuf>,
     /// Directory that receives a copy of each metadata backup.
     pub backup_to: Option<PathBuf>,
-    /// A deliberately injected bug, used to check that the tests detect it.
+    /// A deliberately injected ("planted") bug, used to check that the tests detect it.
     pub planted: Planted,
     /// Address on which Prometheus metrics are served. `None` disables the endpoint.
     pub metrics_listen: Option<HttpPort>,

@@ -28,8 +28,8 @@ pub const CHANGES_MAX: usize = GROUPS_PER_VOLUME_MAX as usize;
 pub const REPORTS_MAX: usize = 1024;
 /// Maximum number of items in one page of a list response.
 pub const PAGE_MAX: usize = 1000;
-/// Maximum number of volumes, found by a recovery but not yet served, that the last page of a volume list scans for
-/// those visible to the caller.
+/// Maximum number of volumes that a volume listing scans when it appends, to its last page, those that a metadata
+/// recovery has discovered on devices but not yet put back into service.
 pub const PAGE_VISITS_MAX: usize = 20_000;
 /// Maximum number of groups that `explain stop` inspects while searching for more nodes that could also stop.
 pub const STOP_VISITS_MAX: usize = 50_000;
@@ -45,28 +45,31 @@ pub const COPYSETS_PER_DEVICE_MIN: usize = 4;
 pub const PLACEMENT_SAMPLE: usize = 64;
 /// Default number of replicas of a volume.
 pub const DEFAULT_REPLICAS: u8 = 3;
-/// Maximum number of placement profiles in a cluster.
+/// Maximum number of profiles (named placement and replication policies for volumes) in a cluster.
 pub const PROFILES_MAX: usize = 256;
-/// Maximum length in bytes of a profile's name.
+/// Maximum length in bytes of the name of a profile (a placement and replication policy for volumes).
 pub const PROFILE_NAME_BYTES_MAX: usize = 64;
-/// Maximum placement weight of a device, which is also the default.
+/// Maximum weight of a device, which is also the default. Placement and balancing scale a device's capacity by its
+/// weight in percent, so an operator lowers the weight to put less data on the device.
 pub const WEIGHT_MAX: u32 = 100;
 /// Percentage of a device's IOPS that may be reserved for volumes' guaranteed minimums (floors).
 pub const FLOORS_PERCENT: u64 = 60;
 /// IOPS assumed for a device that has not been measured.
 pub const ASSUMED_IOPS: u32 = 10_000;
-/// Number of volumes that one command updates after the default I/O limits change.
+/// Number of volumes to which one Raft command applies changed default I/O limits. Larger changes are split over
+/// several commands.
 pub const INHERIT_PAGE: usize = 1024;
 /// Fill percentage from which a device is reported as nearly full.
 pub const NEARLY_FULL_PERCENT: u64 = 80;
-/// Fill percentage below which balancing keeps its target devices, and to which it relieves a device that has reached
-/// `CLOSED_PERCENT`.
+/// Device fill level, in percent, that balancing aims to stay below: a move that evens out a pool must leave its target
+/// device below it, and a device that has reached `CLOSED_PERCENT` has replicas moved off until it is below it.
 pub const BALANCE_FILL_PERCENT: u64 = 85;
 /// Fill percentage from which a device gets no new replicas, and replicas are moved off it.
 pub const CLOSED_PERCENT: u64 = 90;
 /// Fill percentage at which a device rejects writes that need new blocks.
 pub const FULL_PERCENT: u64 = cairn_proto::limits::DEVICE_FULL_PERCENT;
-/// Default limit on the provisioned size of a pool, in percent of its capacity.
+/// Default overcommit limit: the total provisioned size of the volumes in a storage pool, in percent of the pool's
+/// capacity.
 pub const OVERCOMMIT_PERCENT: u32 = 400;
 /// Allowed range of the overcommit setting, in percent of a pool's capacity.
 pub const OVERCOMMIT_PERCENT_RANGE: std::ops::RangeInclusive<u32> = 10..=100_000;
@@ -96,13 +99,16 @@ pub const BALANCE_STEADY_MS: u64 = 10_000;
 /// Number of devices whose fill levels balancing compares per second. A large cluster therefore pauses longer between
 /// rounds.
 pub const BALANCE_DEVICES_PER_SECOND: u32 = 4000;
-/// Maximum number of groups that one balancing round checks against their volume's profile.
+/// Maximum number of groups that one balancing round checks for replicas on devices that violate their volume's
+/// placement rules.
 pub const MISFIT_GROUPS_MAX: usize = 1024;
-/// Number of failed searches for a target device after which a round stops checking for misplaced replicas.
+/// Number of failed searches for a target device after which a balancing round stops looking for replicas that violate
+/// their volume's placement rules.
 pub const MISFIT_FAILURES_MAX: usize = 16;
 /// Maximum number of candidate devices that one `cairn explain heal` request evaluates.
 pub const EXPLAIN_LOOKS_MAX: usize = 100_000;
-/// Number of full groups that should fit on one device, so that balancing can move a few percent of a device at a time.
+/// Number of fully written replica groups that should fit on one device. Determines the group size of new volumes, so
+/// that balancing can move a few percent of a device at a time.
 pub const GROUPS_PER_DEVICE: u64 = 32;
 /// Maximum number of groups and devices for which a build with debug assertions checks the whole state after each
 /// command.
@@ -110,7 +116,7 @@ pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
 /// Size in bytes at which a page of a volume list ends.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of replicas, and of views, in one page of a space usage report.
+/// Maximum number of replicas, and of per-snapshot size entries (views), in one page of a device's space usage report.
 pub const USAGE_PAGE_MAX: usize = 4096;
 /// Maximum number of labels on a volume.
 pub const LABELS_MAX: usize = 32;
@@ -130,7 +136,8 @@ pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_4
 pub const SCHEDULE_KEEP_MAX: u32 = 200;
 /// Maximum number of scheduled snapshots in progress at once.
 pub const SCHEDULED_AT_ONCE_MAX: usize = 32;
-/// Timeout for taking a scheduled snapshot. Detecting a dead holder uses up [`HOLDER_SILENCE_MS`] of it.
+/// Timeout for taking a scheduled snapshot. Leaves time to replace a dead holder of the volume, whose detection alone
+/// takes [`HOLDER_SILENCE_MS`].
 pub const SCHEDULE_TIMEOUT_MS: u64 = 120_000;
 /// Delay before a failed scheduled snapshot is retried.
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
@@ -138,11 +145,13 @@ pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
 /// that free space.
 pub const RETENTION_COMMANDS_MAX: usize = 32;
 
-/// Maximum number of backups that one schedule keeps. A backup series holds at most 1,000.
+/// Maximum number of backups that one schedule keeps. Stays below 1,000, the maximum number of backups of one volume in
+/// one store.
 pub const SCHEDULE_BACKUPS_MAX: u32 = 900;
-/// Number of open scheduled jobs for one backup store at which schedules stop adding more.
+/// Number of unfinished scheduled backup jobs for one backup store at which schedules stop adding more.
 pub const SCHEDULED_JOBS_MAX: usize = 256;
-/// Maximum number of open backup jobs requested by one tenant, and separately of open scheduled jobs for one store.
+/// Maximum number of unfinished backup jobs requested by one tenant. The same limit applies separately to the
+/// unfinished scheduled jobs of one store.
 pub const JOBS_PER_SHARE_MAX: usize = 512;
 /// Maximum number of open backup jobs that were requested manually rather than by a schedule.
 pub const MANUAL_JOBS_MAX: usize = 4096;
@@ -150,27 +159,34 @@ pub const MANUAL_JOBS_MAX: usize = 4096;
 pub const ENDED_JOBS_KEPT: usize = 1024;
 /// Maximum number of backup jobs in one page of a list response.
 pub const JOB_PAGE_MAX: usize = 500;
-/// Maximum length in bytes of the failure message stored for a backup series.
+/// Maximum length in bytes of the message stored about the last failed backup of a volume to a store.
 pub const SERIES_FAILURE_BYTES_MAX: usize = 512;
 /// Maximum number of movers (backup worker processes) in a cluster.
 pub const MOVERS_MAX: usize = 64;
-/// Lease timeout of a mover. After this time without a report, its backup jobs are reassigned to other movers.
+/// Time without a report after which a mover (a backup worker process) loses the leases on its backup jobs, which are
+/// then reassigned to other movers.
 pub const MOVER_LEASE_MS: u64 = 30_000;
-/// Time without a report after which a mover is passed over for new jobs, and its queries go to other movers.
+/// Time without a report after which a mover (a backup worker process) is passed over for new jobs, and its pending
+/// requests to list backups go to other movers.
 pub const MOVER_ATTENTIVE_MS: u64 = 2000;
-/// Time that a new leader waits for movers to report before it concludes that a backup store has none.
+/// Time that a new leader waits for movers (backup worker processes) to report before it concludes that no mover serves
+/// a backup store.
 pub const MOVERS_KNOWN_MS: u64 = 5000;
-/// Maximum time for which a mover's long-polling `Attend` call waits for new work.
+/// Maximum time for which `Attend`, the long-polling RPC with which a mover (a backup worker process) fetches jobs,
+/// waits for new work.
 pub const MOVER_WAIT_MS: u64 = 1000;
-/// Interval at which a waiting `Attend` call checks for new work for its mover.
+/// Interval at which the leader checks for new work for a mover (a backup worker process) that is waiting in the
+/// long-polling `Attend` RPC.
 pub const MOVER_POLL_MS: u64 = 100;
 /// Maximum number of pending queries that list a backup store: in total, and per principal.
 pub const QUERIES_MAX: (usize, usize) = (64, 8);
-/// Interval at which a request that lists backups polls for the mover's response.
+/// Interval at which a request that lists backups polls for the response of the mover, the worker process that reads
+/// the backup store.
 pub const QUERY_POLL_MS: u64 = 25;
 /// Delay before a schedule retries a failed backup, unless the schedule's own interval is shorter.
 pub const BACKUP_RETRY_MS: u64 = 600_000;
-/// Timeout for the devices to confirm the snapshot of a scheduled backup job. The job then fails.
+/// Timeout for the devices to confirm that they have completely stored the snapshot that a scheduled backup job is to
+/// copy. The job then fails.
 pub const UNCONFIRMED_JOB_MS: u64 = 300_000;
 /// Time for which a failed backup is reported as a problem if no schedule will retry it.
 pub const FAILURE_SHOWN_MS: u64 = 86_400_000;
@@ -186,12 +202,14 @@ pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 /// Half-life of the decaying counter that measures a volume's recent growth.
 pub const GROWTH_HALF_LIFE_MS: u64 = 600_000;
 
-/// Maximum number of replicas per device that the leader tracks as moving away. Further ones count as used space until
-/// they are freed.
+/// Maximum number of replicas per device that the leader tracks as moving away, so that it can treat their space as
+/// soon to be free. Further ones count as used space until the device frees them.
 pub const LEAVING_REPLICAS_MAX: usize = 256;
-/// Percentage of free space below which the setting `purge-when-full` treats a device as full.
+/// Percentage of free space below which a device counts as full for the setting `purge-when-full`, which makes the
+/// leader delete trashed volumes and scheduled snapshots early.
 pub const ROOM_FREE_PERCENT: u64 = 10;
-/// Minimum interval between purges for `purge-when-full`. Gives devices time to free the space and report it.
+/// Minimum interval between the leader's early deletions of trashed volumes and snapshots from full devices (the
+/// setting `purge-when-full`). Gives devices time to free the space and report it.
 pub const ROOM_INTERVAL_MS: u64 = 2 * REPORT_INTERVAL_MS;
 /// Default time for which a deleted volume stays in the trash.
 pub const TRASH_KEEP_MS: u64 = 86_400_000;
@@ -202,8 +220,8 @@ pub const TRASH_KEEP_MS_MAX: u64 = 366 * 86_400_000;
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
 /// Size in bytes at which one checksummed part of the encoded state ends and the next begins.
 pub const PART_BYTES: usize = 1 << 20;
-/// Maximum size in bytes of one part of the encoded state. The largest possible record is a volume of which all others
-/// are clones.
+/// Maximum size in bytes of one checksummed part of the encoded state. Must fit the largest possible record, which is
+/// that of a volume from which all other volumes were cloned.
 pub const PART_BYTES_MAX: usize = 64 << 20;
 /// Number of bytes after which a Raft snapshot or a backup being written is synced, so that a log flush never waits
 /// behind more data.
@@ -269,26 +287,31 @@ pub const RELAY_BATCH_MAX: (usize, usize) = (1024, MEMBER_BYTES_MAX / 2);
 pub const RELAY_SHARE_MAX: (usize, usize) = (2 * NODES_PER_PRINCIPAL_MAX, RELAY_BATCH_MAX.1 / 16);
 /// Maximum number of relayed heartbeats that the leader processes before it yields the driver thread.
 pub const RELAY_TURN_MAX: usize = 128;
-/// Maximum number of records of one kind that a periodic scan inspects at a time. The next scan resumes after them.
+/// Maximum number of records of one kind (such as volumes or groups) that one of the leader's periodic scans inspects
+/// at a time. The next scan resumes after them.
 pub const SWEEP_MAX: usize = 512;
 /// Number of unhealthy groups or volumes up to which healing and `Status` inspect all of them every time. Above it they
 /// work incrementally.
 pub const TROUBLED_MAX: usize = 1024;
-/// Number of volumes that the incremental health survey inspects per step, and the number of worst volumes that it
-/// keeps.
+/// Number of volumes inspected in each step of the incremental scan that computes cluster health when very many volumes
+/// are unhealthy. Also the number of worst volumes that the scan keeps.
 pub const SURVEY_VOLUMES_MAX: usize = 256;
-/// Delay between two steps of the incremental health survey.
+/// Delay between two steps of the incremental scan that computes cluster health when very many volumes are unhealthy.
 pub const SURVEY_INTERVAL_MS: u64 = 50;
-/// Cluster-wide limit on repair workers, as a multiple of the number of tasks allowed on one node.
+/// Factor that gives the cluster-wide limit on repair worker tasks: a task is assigned only while the cluster has fewer
+/// than this many times the per-node limit for the task's priority.
 pub const TASKS_PER_PLACE_MAX: usize = 128;
-/// Maximum rate, in replicas per second, at which the leader requests inventories and usage reports from devices.
+/// Maximum rate, in replicas per second, at which the leader asks devices to list their replicas and those replicas'
+/// space usage.
 pub const LISTED_PER_SECOND_MAX: u32 = 100_000;
-/// Burst allowance: the time by which inventory and usage requests may run ahead of `LISTED_PER_SECOND_MAX`.
+/// Burst allowance of the rate limit `LISTED_PER_SECOND_MAX`: the time by which the leader's requests that devices list
+/// their replicas may run ahead of that rate.
 pub const LISTED_AHEAD_MS: u64 = 20;
 /// Number of devices up to which a cluster counts as small. In a small cluster every deletion makes the leader reread
-/// all inventories, and `Status` validates the drains that it suggests.
+/// each device's list of replicas, and `Status` checks that a device can be drained before it suggests doing so.
 pub const EAGER_DEVICES_MAX: usize = 64;
-/// Number of replicas on full devices after which one search for data to purge inspects no further device.
+/// Work limit for one search for trashed volumes and snapshots to delete from full devices: after this many replicas,
+/// the search inspects no further device.
 pub const ROOM_REPLICAS_MAX: usize = 4096;
 /// Time without a heartbeat after which a storage node counts as down.
 pub const NODE_SILENCE_MS: u64 = 5000;
@@ -343,15 +366,18 @@ pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
 pub const ABSENCE_STEP_MS: u64 = 5000;
 /// Time for which the record of a removed or replaced device is kept.
 pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
-/// Duration of the restart reservation that `cairn upgrade wait` takes.
+/// Time for which the restart reservation taken by `cairn upgrade wait` lasts. A reservation is a host's permission to
+/// restart its servers during a rolling upgrade.
 pub const RESTART_RESERVED_MS: u64 = 15 * 60_000;
 /// Time for which a restarted node must be up before another may restart. Lets holders reconnect and report.
 pub const RESTART_SETTLE_MS: u64 = 3000;
 /// Maximum number of log entries by which a metadata server may lag while another one restarts.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
-/// The default of the setting `finish-upgrade-after`, and its maximum.
+/// Default and maximum of the setting `finish-upgrade-after`: the time from when all processes support a new feature
+/// level until the leader activates it.
 pub const FINISH_UPGRADE_AFTER_MS: (u64, u64) = (86_400_000, 366 * 86_400_000);
-/// Maximum number of software versions in a list.
+/// Maximum number of software versions in the cluster's version history, and in the list of running versions in a
+/// status response.
 pub const VERSIONS_MAX: usize = 16;
 /// Maximum duration of a node's maintenance mode.
 pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
@@ -390,7 +416,7 @@ pub const UNHEALTHY_MAX: usize = 100;
 pub const PROBLEMS_PER_CODE_MAX: usize = 32;
 /// Maximum number of muted health problems in a cluster.
 pub const MUTES_MAX: usize = 64;
-/// Allowed range for the duration of a mute on a health problem.
+/// Allowed range for the time for which an operator may mute (silence) a health problem.
 pub const MUTE_MS: std::ops::RangeInclusive<u64> = 1000..=366 * 86_400_000;
 /// Commit latency above which a metadata change counts as slow.
 pub const SLOW_CHANGE_MS: u64 = 500;
@@ -401,24 +427,26 @@ pub const SLOW_CHANGES_MIN: (u64, u64) = (5, 10_000);
 pub const SLOW_CHANGES_KEPT_MS: u64 = 120_000;
 /// Interval at which the volume health metrics are recomputed.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
-/// Time without progress after which a repair task is abandoned, so that its slot goes to another volume. The second
-/// value applies while replicas are compared, which shows no progress for a while.
+/// Time without progress after which a repair worker's task is abandoned, so that the node can repair another volume.
+/// The second value applies while the worker compares replicas, which can run for a while without visible progress.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
 /// Initial and maximum backoff before a stalled repair of a volume is retried. The delay doubles after each failed
 /// attempt.
 pub const REPAIR_PAUSE_MS: (u64, u64) = (300_000, 6 * 3_600_000);
-/// Delays before a device's state change is logged: time without heartbeats until "unresponsive", and time with
-/// heartbeats until "back". A flapping device logs at most one pair of events per sum of both.
+/// Delays before a device's state change is logged as an event: time without heartbeats until "unresponsive", and time
+/// with heartbeats until "back". A flapping device therefore logs at most one pair of events in the sum of the two
+/// delays.
 pub const SILENCE_NOTED_MS: (u64, u64) = (10_000, 10_000);
-/// Maximum number of attachment reports in one request.
+/// Maximum number of attached volumes on whose status a client reports in one request.
 pub const ATTACHMENT_REPORTS_MAX: usize = 64;
 /// Maximum number of members of one group in a holder's report.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
-/// Time for which a guest still counts as blocked on I/O after the last report of its wait.
+/// Time for which a guest still counts as blocked on I/O after its client last reported that it was blocked.
 pub const WAIT_SILENCE_MS: u64 = 5000;
-/// Maximum number of blocked guests that get their own event in one batch. One extra event counts the rest.
+/// Maximum number of guests with blocked I/O that each get their own cluster event in one batch. One extra event counts
+/// the rest.
 pub const WAIT_EVENTS_MAX: usize = 8;
-/// Minimum interval between two batches of events about blocked guests.
+/// Minimum interval between two batches of cluster events about guests whose I/O is blocked.
 pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
 
 /// Target total number of load samples that the leader receives per second. Determines the reporting interval.
@@ -447,10 +475,11 @@ pub const SLOW_FACTOR: f32 = 3.0;
 pub const SLOW_FACTOR_OF_FASTEST: f32 = 10.0;
 /// Minimum number of busy devices of one storage medium needed to compare their speeds.
 pub const SLOW_PEERS_MIN: usize = 3;
-/// Minimum number of operations in a sample to judge a disk's speed, unless each takes at least a tenth of the sample's
-/// span.
+/// Minimum number of operations that a load sample needs for the leader to judge the disk's speed from it. Fewer
+/// suffice if their mean latency is at least a tenth of the time that the sample covers.
 pub const SLOW_OPERATIONS_MIN: u64 = 3;
-/// Minimum time for which a device's speed must have been observed before it counts.
+/// Minimum observation time before a device counts as slow, and before its past speed is used as a baseline for
+/// comparison.
 pub const SLOW_SEEN_MIN: Duration = Duration::from_secs(4);
 /// Approximate amount of busy time over which a device's baseline service time is averaged.
 pub const SLOW_PAST: Duration = Duration::from_secs(86_400);
@@ -473,7 +502,8 @@ pub const STARVED_PERCENT: u32 = 50;
 pub const SATURATED_PERCENT: u32 = 90;
 /// Amount of outstanding work from other sources, in 4 KiB requests, from which a device counts as congested.
 pub const CROWDED_BACKLOG: u64 = 8;
-/// Percentage of a device's work that other volumes must cause before a noisy neighbor is blamed.
+/// Percentage of a device's work that other volumes must cause before `explain slow` blames a noisy neighbor for a
+/// volume's latency.
 pub const NEIGHBOURS_PERCENT: u32 = 60;
 
 /// Default of the setting `dead-after`: the time without any sign of life after which a volume's holder counts as dead,
@@ -488,40 +518,47 @@ pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
 /// Time without a report after which a CLI command that holds a volume, such as an import, counts as dead. It reports
 /// every 10 s. A false positive only makes the command fail.
 pub const COMMAND_SILENCE_MS: u64 = 15_000;
-/// Delay before a repair worker is assigned to a volume that was released with possibly unequal replicas. A client may
-/// reattach it right away, which also reconciles the replicas.
+/// Delay before a repair worker is assigned to a volume that was released while its replicas may differ. A client may
+/// reattach the volume right away, which also reconciles the replicas and makes the worker unnecessary.
 pub const UNEQUAL_REPLICAS_PAUSE_MS: u64 = 5000;
 /// Minimum time span over which the copy rate of a repair is measured.
 pub const RATE_SAMPLE_MS: u64 = 1500;
-/// Minimum interval between rereads of a device's inventory that are triggered by replicas becoming unneeded anywhere
-/// in the cluster.
+/// Minimum interval at which the leader rereads a device's list of replicas when the only reason is that some replica
+/// elsewhere in the cluster may have become unneeded.
 pub const RELEASE_INTERVAL_MS: u64 = 30_000;
-/// Maximum number of already replaced replicas that the leader tracks because they may hold lost blocks.
+/// Maximum number of old replicas on replaced devices that the leader tracks because they may have good copies of
+/// blocks that their group has lost.
 pub const LATE_COPIES_MAX: usize = 4096;
 
-/// Amount by which a metadata recovery raises epochs and revisions.
+/// Amount by which a recovery of lost metadata raises group epochs and volume revisions, so that it does not reuse
+/// numbers that were issued but that it has not seen.
 pub const RECOVERY_STEP: u32 = 1000;
-/// A metadata recovery raises generations by at least this amount, and by less than twice this amount.
+/// Minimum amount by which a recovery of lost metadata raises a volume's generation, so that no generation is granted
+/// twice. The actual increase is less than twice this amount.
 pub const GENERATION_STEP: u32 = 1 << 16;
-/// Maximum amount by which a sealed generation reported after a recovery may exceed the latest grant and still be
-/// trusted. Allows for four unseen recoveries.
+/// Maximum amount by which a generation that a device reports after a metadata recovery may exceed the volume's latest
+/// known generation and still be trusted. Keeps a compromised node from exhausting the generations, while allowing for
+/// four earlier recoveries that this one has not seen.
 pub const LATE_GENERATIONS_MAX: u32 = 8 * GENERATION_STEP;
 /// Maximum amount by which the epoch of a group configuration reported after a recovery may exceed the known epoch and
 /// still be trusted.
 pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
-/// Time after startup during which a server grants an attachment only once the volume's devices have confirmed that its
-/// state is not an old copy.
+/// Time after startup during which a metadata server grants an attachment only once the volume's devices have reported
+/// their replicas. Their reports would reveal that the server was started from an old copy of its state, and might
+/// reissue a generation.
 pub const START_DOUBT_MS: u64 = 60_000;
 /// Highest epoch accepted in a report, so that later epochs cannot overflow.
 pub const EPOCH_MAX: u64 = 1 << 62;
-/// Maximum number of threads that compute the overview of a metadata recovery concurrently.
+/// Maximum number of threads that concurrently compute the progress report of a metadata recovery.
 pub const OVERVIEWS_MAX: usize = 8;
 /// Maximum number of missing devices listed in the status of a metadata recovery.
 pub const MISSING_LISTED_MAX: usize = 4096;
-/// Maximum number of replicas of one group that a metadata recovery records. The oldest are dropped first.
+/// Maximum number of replicas of one group that a metadata recovery records from the devices' reports. The oldest are
+/// dropped first.
 pub const FOUND_REPLICAS_MAX: usize = 64;
-/// Time that a leader waits before it finishes a metadata recovery: for any client to report, and for a holder that
-/// nodes still report as connected.
+/// Times for which a new leader delays finishing a metadata recovery so that running clients can report their attached
+/// volumes. The first always applies. The second applies while nodes report a connected client that has not reported
+/// itself.
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
 /// Maximum time that dropping the Raft log store waits for `sled` to release its lock.
 pub const LOG_CLOSE_MS: u64 = 30_000;
@@ -558,7 +595,8 @@ pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 /// Memory limit in bytes for the open RPCs of one caller key, above which new ones are rejected. An RPC counts as
 /// [`REQUEST_BYTES_MAX`] until it has a response. Above twice the limit, large responses are dropped.
 pub const KEY_BYTES_MAX: usize = 32 << 20;
-/// Memory charged for a stream or an RPC that has its response, in addition to its unsent bytes.
+/// Number of bytes counted against a caller's memory limit for each stream or RPC whose response is ready, in addition
+/// to the response's unsent bytes.
 pub const CALL_BYTES: usize = 8 << 10;
 /// Timeout for receiving a complete request, measured from its headers.
 pub const CALL_DEADLINE_MS: u64 = 10_000;
@@ -581,19 +619,23 @@ pub const TENANT_BYTES_MAX: usize = 64;
 pub const TENANTS_MAX: usize = 10_000;
 /// Maximum number of public snapshots in a cluster.
 pub const PUBLIC_SNAPSHOTS_MAX: usize = 65_536;
-/// Maximum number of volumes of over-quota tenants in one node's policy. Together with all public snapshots they fit in
-/// one response.
+/// Maximum number of volumes in the list of over-quota volumes that the leader sends to one storage node. Together with
+/// the list of all public snapshots they fit in one response.
 pub const POLICY_FULL_MAX: usize = 262_144;
-/// Number of groups that the leader inspects per second to compute the nodes' tenant policies.
+/// Number of groups that the leader inspects per second to compute each storage node's lists of over-quota volumes and
+/// public snapshots.
 pub const POLICY_GROUPS_MAX: usize = 8192;
 /// Maximum time that a new leader waits for usage reports from all devices before it may declare a tenant below its
 /// quota again.
 pub const USAGE_WAIT_MS: u64 = 600_000;
-/// Maximum duration of a snapshot lock. Bounded because a lock cannot be undone, even after a typo.
+/// Maximum duration of a snapshot lock, which prevents the snapshot's deletion. Bounded because a lock cannot be
+/// undone, even after a typo.
 pub const LOCK_MS_MAX: u64 = 3660 * 86_400_000;
-/// Maximum number of entries that a volume's snapshot locks take in its descriptor.
+/// Maximum number of entries for snapshot locks in the volume descriptor that devices store for metadata recovery. More
+/// locks are merged into ranges of snapshots.
 pub const LOCK_SPANS_MAX: usize = 8;
-/// Interval at which the leader advances the logged clock that times snapshot locks, while any lock exists.
+/// Interval at which the leader commits the elapsed time to the Raft log while any snapshot is locked against deletion.
+/// A lock expires only when both this logged clock and the wall clock have passed its end.
 pub const LOCK_CLOCK_STEP_MS: u64 = 5000;
 /// Number of entries in the list of revoked keys that key rotations must leave free, so that a stolen key can still be
 /// revoked.
@@ -629,14 +671,15 @@ pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of (caller, error code) pairs logged per `REFUSAL_LOG_INTERVAL_MS`. The metric still counts all
 /// rejected requests.
 pub const REFUSED_CALLERS_MAX: usize = 1024;
-/// Maximum number of snapshots and bookmarks in a cluster.
+/// Maximum total number of snapshots and bookmarks (records of deleted snapshots, kept for listing changed blocks) in a
+/// cluster.
 pub const SNAPSHOTS_MAX: usize = 5_000_000;
 /// Maximum total size in bytes of the keys and values of a snapshot's labels.
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
 /// Minimum percentage of free space on each of a volume's devices for taking a snapshot.
 pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 5;
-/// Minimum percentage of free space on each of a clone's devices for flattening it. Below this the leader may purge
-/// other volumes from the trash.
+/// Minimum percentage of free space on each of a clone's devices for flattening it (copying in its origin's data).
+/// Below this level the leader may purge other volumes from the trash to free space.
 pub const FLATTEN_FREE_PERCENT_MIN: u64 = 10;
 /// Maximum number of volumes in one snapshot or rollback request.
 pub const VOLUMES_AT_ONCE_MAX: usize = 64;
@@ -657,42 +700,50 @@ pub const JOB_REQUEST_TTL_MS: u64 = 10_000;
 /// Maximum time for which holders pause writes in each successive attempt at a consistent multi-volume snapshot. Later
 /// attempts allow for slow hosts.
 pub const HOLD_BACK_MS: [u64; 4] = [20, 60, 200, 600];
-/// Delay before a snapshot task is resent to a holder that has not responded.
+/// Delay before the leader resends a step of taking a snapshot to a volume's holder that has not responded.
 pub const TASK_REPEAT_MS: u64 = 200;
-/// Number of times that a change notification, which gets no response, is sent to a volume's holder.
+/// Number of times that the leader notifies a volume's holder of a change, such as a new or deleted snapshot. The
+/// notification is repeated because it is not acknowledged.
 pub const REFRESHES: u8 = 3;
-/// Maximum number of snapshot tasks queued for one client process, and of task responses in one call.
+/// Maximum number of snapshot tasks (the leader's instructions to a volume's holder) queued for one client process, and
+/// of responses to such tasks in one RPC.
 pub const TASKS_QUEUED_MAX: usize = 1024;
-/// Maximum number of snapshot tasks in one message of the `Watch` stream.
+/// Maximum number of snapshot tasks (the leader's instructions to a volume's holder) in one message of the `Watch`
+/// stream to a client.
 pub const NOTICE_TASKS_MAX: usize = 64;
 /// Grace period for which a rollback or a snapshot deletion waits for a guest or reader that is just detaching.
 pub const RELEASE_GRACE_MS: u64 = 2000;
-/// Time for which the leader keeps querying devices about frozen snapshots after a caller last waited for the result.
+/// Time for which the leader keeps asking devices whether they have frozen a snapshot (stored it completely and made it
+/// immutable) after a caller last waited for the answer.
 pub const MARK_WANTED_MS: u64 = 10_000;
-/// Shortened heartbeat interval of a node, and how long it applies after a new query or response about frozen
-/// snapshots.
+/// Shortened heartbeat interval of a node while the leader waits for its devices to confirm a snapshot, because the
+/// query and response travel with heartbeats. The second value is how long it applies after a new query or a changed
+/// response.
 pub const MARK_HURRY_MS: (u32, u64) = (100, 2000);
-/// Number of pending queries about frozen snapshots above which no node shortens its heartbeat interval, to avoid
-/// overloading the leader.
+/// Number of pending queries that ask devices to confirm snapshots above which no node is told to shorten its heartbeat
+/// interval for faster responses, to avoid overloading the leader.
 pub const MARKS_HURRIED_MAX: usize = 600;
-/// Interval at which a snapshot request polls whether the devices have confirmed the snapshot.
+/// Interval at which a snapshot request polls whether the devices have confirmed that they have completely stored the
+/// snapshot.
 pub const MARK_POLL_MS: u64 = 50;
-/// Approximate number of groups per node that the leader queries at a time to confirm snapshots for which no caller is
-/// waiting.
+/// Approximate number of groups per node whose devices the leader asks at a time to confirm that they have completely
+/// stored a snapshot. Applies to background confirmation, for which no caller is waiting.
 pub const CONFIRMING_GROUPS_PER_NODE: usize = 32;
-/// Time for which the leader tries to confirm one volume's snapshots before it moves on to the next volume.
+/// Time for which the leader waits for one volume's devices to confirm that they have completely stored its snapshots,
+/// before it moves on to the next volume.
 pub const CONFIRMING_MS: u64 = 5000;
-/// Time for which a volume has top priority for a repair worker after a request has waited for it.
+/// Time for which a volume has top priority for a repair worker after a request, such as a snapshot, last needed the
+/// volume to be attached.
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// Time without a report after which the snapshots that a client process had open count as closed.
 pub const READER_SILENCE_MS: u64 = 15_000;
-/// Time for which an export's report about its guests stays valid.
+/// Time for which an export's report about the VMs on its host stays valid.
 pub const GUEST_REPORT_SILENCE_MS: u64 = 15_000;
-/// Maximum number of exports per principal whose last report time is tracked, and whose lists of plugged-in and dead
-/// guests are kept.
+/// Two per-principal limits on the exports' reports about their VMs: the number of exports whose last report time the
+/// leader tracks, and the number whose lists of plugged-in volumes and dead VMs it keeps.
 pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
-/// Maximum number of volume names sent to an export in one response, so that it can keep sockets ready for
-/// hot-plugging.
+/// Maximum number of volume names that the leader sends to an export in one response. The export uses the names to keep
+/// a socket ready for each volume that a VM might hot-plug.
 pub const OFFERED_VOLUMES_MAX: usize = 2000;
 /// Timeout for a host to freeze its guest's file systems for a snapshot, and again for thawing them.
 pub const FREEZE_RESPONSE_MS: u64 = 15_000;

@@ -7,11 +7,11 @@ use crate::ids::{ChunkIndex, Generation, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// Kind of content that a block has in one layer.
+/// Kind of content that a block has in one layer (the writes made between two snapshots).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// Never written in this layer, or discarded; a clone reads such a block from its parent. A nonzero version is that
-    /// of the discard.
+    /// Never written in this layer (the writes made between two snapshots), or discarded; a clone reads such a block
+    /// from its parent. If the block's version is nonzero, it is the version of the discard.
     Absent,
     /// Written as zeroes; takes no space.
     Zero,
@@ -81,10 +81,10 @@ impl BlockState {
 /// Condition under which a write or copy replaces a block (rules 13 and 21 of the replication protocol).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyMode {
-    /// Apply only if the incoming version is newer than the block's version in this layer.
+    /// Apply only if the incoming version is newer than the version that the block has in the target snapshot or head.
     IfNewer,
-    /// Resync copy: replaces any version from a generation older than the given one, even a higher version. Otherwise
-    /// applies only if newer.
+    /// Mode of the copies that resynchronize a joining replica. Replaces any version from a generation older than the
+    /// given one, even a higher version, to undo writes that were never acknowledged. Otherwise applies only if newer.
     Resync(Generation),
     /// For a frozen (immutable) snapshot, rule T3: only repairs a damaged block, or fills a never-written block from a
     /// clone's origin.
@@ -133,7 +133,7 @@ impl Cursor {
         block: BLOCKS_PER_CHUNK - 1,
     };
 
-    /// Returns the position just after `range` in `layer`.
+    /// Returns the position in a block listing that follows the last block of `range` in `layer`.
     pub fn after(layer: Layer, range: &BlockRange) -> Cursor {
         let chunk = range.chunk();
         if range.end() < BLOCKS_PER_CHUNK {
@@ -173,12 +173,13 @@ impl Cursor {
     }
 }
 
-/// Consecutive blocks of one layer with the same version and content kind.
+/// An extent: consecutive blocks with the same version and content kind, within one layer (the writes made between two
+/// snapshots).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
     pub layer: Layer,
     pub range: BlockRange,
-    /// Version and content kind shared by all blocks of the run. The checksum in `Data` is meaningless here.
+    /// Version and content kind shared by all blocks of the extent. The checksum in `Data` is meaningless here.
     pub state: BlockState,
 }
 
@@ -195,7 +196,7 @@ impl Run {
         self.state.encode(out);
     }
 
-    /// Decodes a run from its wire encoding.
+    /// Decodes an extent from its wire encoding.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Run, DecodeError> {
         let chunk = ChunkIndex(reader.u32()?);
         let layer = Layer(reader.u32()?);

@@ -17,7 +17,7 @@ struct Page([u8; BLOCK_BYTES]);
 /// Maximum number of blocks in a thread's buffer pool: 16 MiB, enough for a few large reads of scattered blocks plus
 /// the responses still being sent.
 const KEPT_BLOCKS_MAX: usize = 4096;
-/// Size of the largest buffer that is pooled. Larger ones are needed too rarely.
+/// Size, in blocks, of the largest buffer that is pooled. Larger ones are needed too rarely.
 const KEPT_BUFFER_BLOCKS_MAX: usize = 1024;
 /// Buffer size classes are powers of two up to this many blocks, and multiples of it above.
 const SIZE_STEP: usize = 16;

@@ -28,12 +28,13 @@ pub const CAPABILITY_BYTES: usize = 128;
 /// Operations that a capability permits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rights {
-    /// Probe access, for reading without displacing the holder: allows `Seal` for this generation, `Read` and
-    /// `Confirm`.
+    /// Access for a probe, which reads a volume without taking it from its holder. Allows only the requests `Seal` (for
+    /// the holder's generation), `Read` and `Confirm`.
     Read,
     /// Full access for the volume's holder: read, write and coordinate replication.
     Write,
-    /// Read and list the snapshot of this layer. The grant's generation is [`Generation::NONE`].
+    /// Access to read and list the blocks of the snapshot with this layer number. The grant's generation is
+    /// [`Generation::NONE`].
     Snapshot(Layer),
 }
 
@@ -41,11 +42,12 @@ pub enum Rights {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
     pub volume: VolumeId,
-    /// The generation of the attachment.
+    /// Generation of the attachment for which the capability was issued.
     pub generation: Generation,
     /// Operations permitted to the owner of `key`.
     pub rights: Rights,
-    /// If set, access to the snapshot is valid only while the snapshot is public (rule N2).
+    /// If set, access to the snapshot is valid only while the snapshot is public, that is, shared with all tenants
+    /// (rule N2).
     pub while_public: bool,
     /// Size of the volume in chunks. A device rejects writes beyond it.
     pub chunks: u32,
@@ -53,7 +55,8 @@ pub struct Grant {
     pub share: Share,
     /// Fingerprint of the only key that may use the capability.
     pub key: Fingerprint,
-    /// Cluster incarnation in which the capability was signed.
+    /// Cluster incarnation (a number that increases with each disaster recovery of the metadata) in which the
+    /// capability was signed.
     pub incarnation: ClusterIncarnation,
 }
 

@@ -20,8 +20,8 @@ pub struct DeviceCard {
 }
 
 impl DeviceCard {
-    /// Creates a card signed with the cluster's root key. A card without keys or without an address can't be used to
-    /// connect.
+    /// Creates a card (a record of a device's address and keys) signed with the cluster's root key. A card without keys
+    /// or without an address can't be used to connect.
     ///
     /// # Panics
     /// There are more than [`DEVICE_KEYS_MAX`] keys, or the address is longer than [`ADDRESS_BYTES_MAX`].
@@ -48,7 +48,8 @@ impl DeviceCard {
         self.device
     }
 
-    /// Returns the key fingerprints of the device's node. There are two while the node's credential is being rotated.
+    /// Returns the fingerprints of the keys that the device's node may authenticate with. There are two while the
+    /// node's credential is being rotated.
     pub fn keys(&self) -> &[Fingerprint] {
         &self.keys
     }
@@ -58,18 +59,18 @@ impl DeviceCard {
         &self.address
     }
 
-    /// Returns true if a root key of this cluster signed the card.
+    /// Returns true if this record of the device's address and keys was signed by a root key of `cluster`.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Appends the card's wire encoding.
+    /// Appends the wire encoding of this `DeviceCard`, including its signature.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_unsigned(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Decodes a card. Does not verify the signature.
+    /// Decodes a `DeviceCard` from its wire encoding. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<DeviceCard, DecodeError> {
         let device = DeviceId {
             uuid: DeviceUuid(reader.array()?),

@@ -49,7 +49,8 @@ impl Descriptor {
         self.volume
     }
 
-    /// Returns the ordering key for descriptors of the same volume: a higher value is newer.
+    /// Returns the key that orders two descriptors (signed metadata records) of the same volume: a higher value is
+    /// newer.
     pub fn order_key(&self) -> (ClusterIncarnation, Revision) {
         (self.incarnation, self.revision)
     }

@@ -34,7 +34,8 @@ impl ChannelId {
     pub const FIRST: ChannelId = ChannelId(0);
 }
 
-/// Returns the flow-control credit that a frame of `frame_bytes` bytes consumes on its channel.
+/// Returns the flow-control credit, in bytes, that a frame of `frame_bytes` bytes consumes on its channel (the session
+/// with one device on a shared connection).
 pub fn window_cost(frame_bytes: usize) -> usize {
     frame_bytes + FRAME_OVERHEAD_BYTES
 }
@@ -57,8 +58,8 @@ pub enum Class {
 pub struct Flags {
     /// If set, every process that handles the frame logs its steps under the frame's trace id.
     pub trace: bool,
-    /// In a response: the device grants the volume's holder a lease of duration `T`, during which it may read without
-    /// reconfirming its generation (rule 8).
+    /// In a response: the device grants the volume's holder a read lease of `READ_GRANT_MS`, during which the holder
+    /// may read without checking that it still holds the volume (rule 8).
     pub grant: bool,
 }
 
@@ -73,7 +74,7 @@ pub struct FrameHeader {
     /// Traffic class for I/O scheduling.
     pub class: Class,
     pub flags: Flags,
-    /// Length of the control part in bytes.
+    /// Length in bytes of the frame's control part, which holds the encoded message without its block data.
     pub control_bytes: u32,
     /// Length of the data part in bytes; a multiple of the block size.
     pub data_bytes: u32,
@@ -107,7 +108,7 @@ pub enum FrameError {
     /// The message type is unknown to this program.
     #[error("message type 0x{0:02x} is not known here")]
     Kind(u8),
-    /// The control part or the data part exceeds its size limit.
+    /// The frame's control part (the encoded message) or data part (the block data) exceeds its size limit.
     #[error("the {part} part is {bytes} bytes long, at most {limit} are allowed")]
     TooLong {
         /// Name of the part: `control` or `data`.
@@ -117,10 +118,11 @@ pub enum FrameError {
         /// Maximum allowed length in bytes.
         limit: u32,
     },
-    /// The data length is not a multiple of the block size, or does not match the control part.
+    /// The length of the frame's block data is not a multiple of the block size, or does not match the number of blocks
+    /// that the message describes.
     #[error("{0} bytes of data do not fit the message")]
     DataLength(u32),
-    /// The control part can't be decoded.
+    /// The frame's control part (the encoded message fields) can't be decoded.
     #[error("message type 0x{kind:02x}: {error}")]
     Control {
         /// Message type number.
@@ -135,15 +137,15 @@ pub enum FrameError {
 /// A frame ready to be sent: header and control part in one buffer, followed by the uncopied data buffers.
 #[derive(Clone, Debug)]
 pub struct EncodedFrame {
-    /// Header and control part.
+    /// The frame header, followed by the control part (the encoded message without its block data).
     pub head: Bytes,
-    /// The data part.
+    /// The block data that follows `head` on the wire.
     pub data: DataPart,
 }
 
 impl EncodedFrame {
-    /// Assigns a freshly encoded frame to `channel`, updating the header and its CRC. Never copies the data; for the
-    /// first channel the header is reused too.
+    /// Assigns a freshly encoded frame to `channel` (the session with one device on a shared connection), updating the
+    /// header and its CRC. Never copies the block data, and changes nothing for the first channel.
     #[must_use]
     #[inline]
     pub fn on_channel(mut self, channel: ChannelId) -> EncodedFrame {

@@ -10,24 +10,30 @@ use crate::ids::{ClaimNumber, ClientId, ExportId, Family, Generation, GuestName,
 pub struct Claim {
     /// Id of the export process that sends the claim; new after each restart.
     pub run: ClientId,
-    /// Sequence number among this export process's claims for this volume.
+    /// Sequence number of this claim (a request for access to a volume) among those that the export process has sent
+    /// for the volume.
     pub number: ClaimNumber,
-    /// The guest on whose behalf the claim is made.
+    /// The guest for which the export requests access to the volume.
     pub guest: Guest,
     /// The access that the guest requests.
     pub kind: ClaimKind,
-    /// The volume's turn (count of grants to guests) as last seen by the export. If it is stale, only a claim that
-    /// gives up the disk takes effect, so a delayed claim can't take the disk.
+    /// The volume's turn (a counter that meta increments whenever it grants the volume to a guest), as last seen by the
+    /// export. If the value is stale, meta accepts the request only if it gives up the disk, so a delayed request can't
+    /// take the disk.
     pub turn: GuestTurn,
-    /// Whether the export assumes that it holds the volume. If the assumption is wrong, only a claim that gives up the
-    /// disk takes effect.
+    /// Whether the export believes that it is the volume's holder. If the belief is wrong, meta accepts this request
+    /// only if it gives up the disk.
     pub holds: bool,
-    /// Number of the claim since which this export process has observed all of the guest's reads (D5).
+    /// Sequence number of the access request (claim) since which this export process has seen every read of the guest.
+    /// Meta needs it for a guest that reads alongside another: only that process knows whether those reads are still
+    /// current (rule D5).
     pub known_since: ClaimNumber,
-    /// Position at which the guest's vhost-user rings started, if not zero. For `Disconnect` and `Handover`: the position
-    /// at which they stopped (D6).
+    /// Hash of the positions at which the guest's vhost-user request queues (rings) started, if not zero. For
+    /// `Disconnect` and `Handover`: the positions at which they stopped. Meta grants the disk to a migration target
+    /// only if it starts where the source stopped (rule D6).
     pub rings: Option<RingPosition>,
-    /// If set, the guest will retry, so meta does not yet reject it for lack of a migration handover.
+    /// If set, the guest will retry this request. Meta then does not yet reject a live-migration target whose source
+    /// has not reported that it stopped.
     pub may_wait: bool,
 }
 
@@ -39,70 +45,76 @@ pub struct Guest {
     pub export: ExportId,
     /// The guest's process id on the export's host, if the guest is identified by its process.
     pub process: Option<u32>,
-    /// For a block device: the VM that uses it, if that VM may be live-migrated (D8).
+    /// For a block device whose VM may be live-migrated: an id of that VM that stays the same across migrations, so
+    /// that meta can recognize the migration target (rule D8).
     pub family: Option<Family>,
     /// Human-readable description of the guest; at most
     /// [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX) bytes.
     pub description: String,
 }
 
-/// The kind of access that a claim requests. The numeric values are sent on the wire and stored, so they must not
-/// change.
+/// The kind of access to a volume that an export requests from meta for a guest. The numeric values are sent on the
+/// wire and stored, so they must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimKind {
     /// Take the disk, even from another guest.
     Take = 1,
-    /// Read alongside another guest of the same export. If there is none, take the disk.
+    /// Request read access alongside another guest of the same export that owns the disk. If there is no such guest,
+    /// take ownership of the disk.
     Read = 2,
-    /// Read alongside the guest that this export process serves.
+    /// Request read access alongside the guest that owns the disk and is served by this export process.
     ReadAlongside = 3,
     /// Take the disk only if it is not in use.
     TakeIfUnused = 4,
-    /// Change nothing. A response proves that meta can commit.
+    /// Requests no access and changes nothing. A response proves that the metadata servers can commit to their Raft
+    /// log.
     Query = 5,
     /// The guest has disconnected cleanly from this export process.
     Disconnect = 6,
     /// The guest's process has exited.
     Exited = 7,
-    /// The guest has stopped for a live migration. Meta keeps its name, because the migration may fail (D6).
+    /// The guest has stopped as the source of a live migration. Meta still records it as the disk's owner, because the
+    /// migration may fail (rule D6).
     Handover = 8,
-    /// Claim for a new block device. Never takes the disk from a live guest (D7); if that guest is the same migrating
-    /// VM, the device becomes its follower (D8).
+    /// Request for a newly created block device. Never takes the disk from a live guest (rule D7). If that guest is the
+    /// same VM, being migrated, the device becomes its follower: it may read, and takes the disk with its first write
+    /// (rule D8).
     Plug = 9,
-    /// Claim for a block device that has already received a ruling. It keeps its current access; a follower takes the
-    /// disk once no guest has it.
+    /// Repeated request for a block device that meta has already given access. The device keeps that access; a
+    /// migration target that so far only reads takes the disk once no guest owns it.
     Resume = 10,
-    /// First write of a follower (a migration target). Takes the disk if no other guest has had it since the followed
-    /// guest (D8).
+    /// First write of a migration target that has so far only read alongside the source guest. Takes the disk, unless
+    /// another guest has owned it since the source (rule D8).
     Follow = 11,
 }
 
-/// Meta's decision on a guest's claim to a disk.
+/// Meta's decision on a guest's request for access to a disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// The guest now owns the disk.
     Granted,
     /// The guest may read alongside another guest.
     ReadAlongside,
-    /// The block device may read through probes, which leave the holder in place, and take the disk later (D8).
+    /// The block device is a migration target. It may read the volume without displacing the current holder, and may
+    /// take the disk later (rule D8).
     Following,
     /// Another guest keeps the disk (D7). The message identifies that guest.
     Busy(String),
     /// The guest has lost the disk. The message says who took it, and when.
     Lost(String),
-    /// Nothing was granted: the claim requested no access, or was based on stale state.
+    /// Nothing was granted: the request asked for no access, or was based on stale state.
     NotGranted,
 }
 
-/// Meta's response to a claim, with the volume's resulting state.
+/// Meta's response to an export's request to let a guest use a volume, with the volume's resulting state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ruling {
     pub verdict: Verdict,
-    /// The volume's current turn (count of grants to guests).
+    /// Current value of the counter that meta increments whenever it grants the volume to a guest.
     pub turn: GuestTurn,
     /// Generation under which the requesting export process holds the volume; `None` if it does not hold it.
     pub held: Option<Generation>,
-    /// Whether all guests of one export may write.
+    /// Whether the volume is shared, which allows all guests of one export to write to it concurrently.
     pub is_shared: bool,
     /// True if no guest currently owns the disk.
     pub is_vacant: bool,
@@ -129,15 +141,16 @@ impl ClaimKind {
         ClaimKind::ALL.into_iter().find(|want| *want as u32 == number)
     }
 
-    /// Returns true if the guest is leaving the disk. Such a claim requests no access, and takes effect even if its
-    /// turn is stale.
+    /// Returns true if this kind of request gives up the disk. Such a request asks for no access, and takes effect even
+    /// if the export's view of the volume's ownership is stale.
     pub fn is_leaving(self) -> bool {
         matches!(self, ClaimKind::Disconnect | ClaimKind::Exited | ClaimKind::Handover)
     }
 }
 
 impl GuestName {
-    /// Placeholder for an anonymous guest. Meta can't record that such a guest has lost a disk.
+    /// Placeholder name for an anonymous guest. Meta identifies displaced guests by name, so it can't record that an
+    /// anonymous guest has lost a disk.
     pub const NONE: GuestName = GuestName([0; 16]);
 
     /// Derives the name of a guest from the explicit ID that it supplies.
@@ -154,7 +167,7 @@ impl GuestName {
 }
 
 impl Family {
-    /// Derives a family (one run of a VM across its migrations) from an ID string.
+    /// Derives a `Family`, the id that a running VM keeps across its live migrations, from an ID string.
     pub fn of_id(id: &str) -> Family {
         Family(hash(&[b"family", id.as_bytes()]))
     }
@@ -170,7 +183,8 @@ impl ExportId {
 }
 
 impl RingPosition {
-    /// Hashes `indices`, the index of the next request in each ring, ordered by ring number. `None` if all are zero.
+    /// Hashes `indices`, the index of the next request in each of a guest's vhost-user queues (rings), ordered by queue
+    /// number. `None` if all are zero.
     pub fn of(indices: &[u16]) -> Option<RingPosition> {
         let used = indices.iter().rposition(|index| *index != 0)? + 1;
         let bytes: Vec<u8> = indices[..used].iter().flat_map(|index| index.to_le_bytes()).collect();

@@ -67,7 +67,7 @@ uuid! {
     DeviceUuid
 }
 uuid! {
-    /// Id of one run of a client process. Distinguishes two holders with the same name.
+    /// Id of a client process, new at each start. Distinguishes two volume holders with the same name.
     ClientId
 }
 uuid! {
@@ -75,7 +75,8 @@ uuid! {
     GuestName
 }
 uuid! {
-    /// Id of one run of a VM, unchanged across its live migrations (D8).
+    /// Id of a running VM that stays the same across its live migrations, so that meta can recognize a migration target
+    /// (rule D8).
     Family
 }
 uuid! {
@@ -83,17 +84,19 @@ uuid! {
     ExportId
 }
 uuid! {
-    /// Hash of the positions of all vhost-user rings of a guest. The positions migrate with the guest's memory, so they
-    /// identify the disk state that this memory corresponds to (D6).
+    /// Hash of the positions of all vhost-user request queues (rings) of a guest. The positions migrate with the
+    /// guest's memory, so equal hashes show that a migration target resumes exactly where the source stopped (rule D6).
     RingPosition
 }
 
 number! {
-    /// Counter of the grants of one volume to guests. A metadata recovery also increases it.
+    /// Per-volume counter that meta increments whenever it grants the volume to a guest, used to detect stale requests.
+    /// A metadata recovery also increases it.
     GuestTurn(u64)
 }
 number! {
-    /// Sequence number of the claims that one export process makes for one volume.
+    /// Sequence number of the claims (requests to let a guest use a volume) that one export process sends to meta for
+    /// one volume.
     ClaimNumber(u64)
 }
 
@@ -106,7 +109,8 @@ number! {
     GroupIndex(u8)
 }
 number! {
-    /// Identifies one format of a device. It changes at each format, so a wiped device counts as a different member.
+    /// Distinguishes successive formattings of one device. It changes each time the device is formatted, so a wiped
+    /// device counts as a different group member.
     Incarnation(u64)
 }
 number! {
@@ -115,7 +119,8 @@ number! {
     ClusterIncarnation(u64)
 }
 number! {
-    /// Revision number of a volume's descriptor, increased by each change.
+    /// Revision number of a volume's descriptor (the signed record of its name, size, key and settings), increased by
+    /// each change.
     Revision(u32)
 }
 number! {
@@ -128,11 +133,13 @@ number! {
     Layer(u32)
 }
 number! {
-    /// Revision number of a volume's view table, increased by each change that meta makes.
+    /// Revision number of a volume's view table (the list of its snapshots and writable head), increased by each change
+    /// that meta makes.
     TableRevision(u32)
 }
 number! {
-    /// Sequence number of the view tables that one holder sends. A device that has no table uses 0.
+    /// Sequence number of the view tables (lists of a volume's snapshots and writable head) that one holder sends to
+    /// the devices. A device that has no table uses 0.
     TableNumber(u32)
 }
 number! {
@@ -153,8 +160,8 @@ number! {
 }
 
 impl Layer {
-    /// Special layer in a read that selects the device's current head (the writable view). No real view has this
-    /// number.
+    /// Special layer number in a read request that selects the volume's current writable state (the head) instead of a
+    /// snapshot. Neither a snapshot nor the head actually has this number.
     pub const HEAD: Layer = Layer(u32::MAX);
 }
 
@@ -164,7 +171,7 @@ impl Layer {
 pub struct Generation(u32);
 
 impl Generation {
-    /// Value before any grant, as on a device that was never sealed.
+    /// Generation of a volume that was never attached, or on a device that no holder of the volume has contacted yet.
     pub const NONE: Generation = Generation(0);
     /// The highest possible generation, limited by having to fit beside [`Seq`] in a [`Version`].
     pub const MAX: Generation = Generation((1 << (VERSION_BITS - SEQ_BITS)) - 1);
@@ -224,12 +231,14 @@ pub struct Version(u64);
 impl Version {
     /// Version of a block that was never written; older than every write.
     pub const ZERO: Version = Version(0);
-    /// The version of a block that flattening has copied from a clone's origin. It is older than every write.
+    /// Version given to a block that was copied into a clone from its origin snapshot, to make the clone independent
+    /// (flattening). It is older than every write.
     pub const OF_ORIGIN: Version = Version(1);
-    /// Greater than every other version. Used as the cut (upper version bound) of the head, which is still open.
+    /// Greater than every other version. Used as the upper version bound (cut) of a volume's writable head, which
+    /// unlike a snapshot has no last write.
     pub const MAX: Version = Version(u64::MAX);
 
-    /// Returns the highest version of `generation`, usable as a cut that includes all its writes.
+    /// Returns the highest possible version of `generation`, an upper bound on all writes of that generation.
     pub fn end_of(generation: Generation) -> Version {
         Version::new(generation, Seq::MAX)
     }
@@ -239,8 +248,8 @@ impl Version {
         Version((u64::from(generation.0) << SEQ_BITS) | seq.0)
     }
 
-    /// Creates a version from its packed form. Every `u64` is valid as a cut, but not every one [is
-    /// storable](Version::is_storable).
+    /// Creates a version from its packed form. Every `u64` is valid as an upper bound on versions, but not every one
+    /// [is storable](Version::is_storable) as the version of a block.
     pub fn from_bits(bits: u64) -> Version {
         Version(bits)
     }
@@ -255,7 +264,8 @@ impl Version {
         self.0 >> VERSION_BITS == 0
     }
 
-    /// Returns the generation of the write. Saturates at `Generation::MAX` for a cut that is not storable.
+    /// Returns the generation of the write. Saturates at `Generation::MAX` for values, such as `Version::MAX`, that
+    /// serve only as upper bounds.
     pub fn generation(self) -> Generation {
         Generation((self.0 >> SEQ_BITS) as u32).min(Generation::MAX)
     }

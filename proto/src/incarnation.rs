@@ -9,7 +9,8 @@ use crate::ids::{ClusterId, ClusterIncarnation};
 use crate::keys::{Roots, SecretKey, Signature};
 use crate::limits::{ADDRESS_BYTES_MAX, META_ADDRESSES_MAX};
 
-/// Maximum encoded size of an incarnation card.
+/// Maximum encoded size of an `IncarnationCard`, the signed record of the cluster's incarnation and its metadata server
+/// addresses.
 pub const INCARNATION_CARD_BYTES_MAX: usize = 12 + META_ADDRESSES_MAX * (4 + ADDRESS_BYTES_MAX) + 64;
 
 /// Number of random low bits in a cluster incarnation. The remaining bits hold the Unix time.
@@ -38,8 +39,8 @@ pub struct IncarnationCard {
 }
 
 impl IncarnationCard {
-    /// Creates a card signed with the cluster's root key. Addresses that are too long or exceed the maximum count are
-    /// omitted.
+    /// Creates a record of `incarnation` and its metadata server `addresses`, signed with the cluster's root key.
+    /// Addresses that are too long or exceed the maximum count are omitted.
     pub fn sign(
         root: &SecretKey,
         cluster: ClusterId,
@@ -60,18 +61,18 @@ impl IncarnationCard {
         self.incarnation
     }
 
-    /// Returns the `host:port` addresses of the metadata servers at the time the card was signed.
+    /// Returns the `host:port` addresses of the metadata servers at the time this record was signed.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// Returns true if a root key of this cluster signed the card.
+    /// Returns true if this record of the cluster's incarnation was signed by a root key of `cluster`.
     pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
         roots.have_signed(&self.signed_bytes(cluster), &self.signature)
     }
 
-    /// Returns true if this card should replace `known`: it is validly signed and has a higher incarnation, or it is
-    /// the same incarnation re-signed by a new root key.
+    /// Returns true if this signed record of the cluster's incarnation should replace `known`: it is validly signed and
+    /// has a higher incarnation, or it is the same incarnation re-signed by a new root key.
     pub fn replaces(&self, known: Option<&IncarnationCard>, roots: &Roots, cluster: ClusterId) -> bool {
         let is_new = |card: &IncarnationCard| card.is_valid(&roots.newest().into(), cluster);
         match known.filter(|known| known.incarnation >= self.incarnation) {
@@ -80,20 +81,20 @@ impl IncarnationCard {
         }
     }
 
-    /// Appends the card's wire encoding.
+    /// Appends the wire encoding of this `IncarnationCard`, including its signature.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_unsigned(out);
         out.put_bytes(&self.signature.0);
     }
 
-    /// Returns the card's wire encoding.
+    /// Returns the wire encoding of this `IncarnationCard`, including its signature.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Decodes a card. Does not verify the signature.
+    /// Decodes an `IncarnationCard` from its wire encoding. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<IncarnationCard, DecodeError> {
         let incarnation = ClusterIncarnation(reader.u64()?);
         let addresses = (0..reader.count("addresses", META_ADDRESSES_MAX)?).map(|_| {

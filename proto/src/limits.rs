@@ -13,11 +13,11 @@ pub const SECTOR_BYTES: usize = 512;
 pub const GROUPS_PER_VOLUME_MAX: u8 = 192;
 /// Maximum number of groups in a newly created volume. The remaining group indexes are reserved for growth.
 pub const STRIPES_MAX: u8 = 128;
-/// Number of groups up to which all groups of a volume have the same size, chosen to suit the devices. Later groups are
-/// larger.
+/// Group count up to which all groups of a growing volume have the same size, which is chosen to suit the devices.
+/// Groups added beyond this count are larger.
 pub const EVEN_GROUPS: u8 = 32;
-/// Minimum group size for a new volume to get more than [`EVEN_GROUPS`] groups. Keeps a thin-provisioned volume on
-/// small devices cheap.
+/// Minimum group size for a new volume to get more than [`EVEN_GROUPS`] groups. A volume with smaller groups gets no
+/// more than that number, which limits the per-group overhead of a large thin-provisioned volume on small devices.
 pub const LARGE_GROUP_BYTES: u64 = 64 << 30;
 /// Maximum volume size: 256 TiB, so that a chunk index fits in 22 bits.
 pub const VOLUME_BYTES_MAX: u64 = 256 << 40;
@@ -39,21 +39,24 @@ pub const MEMBERS_MAX: usize = 8;
 pub const STALE_MAX: usize = 16;
 /// Maximum encoded size of a volume's signed descriptor.
 pub const DESCRIPTOR_BYTES_MAX: usize = 3 << 10;
-/// Maximum number of metadata server addresses on an incarnation card.
+/// Maximum number of metadata server addresses in an `IncarnationCard`, the signed record that names the servers after
+/// a metadata recovery.
 pub const META_ADDRESSES_MAX: usize = 7;
 /// Maximum number of volumes per page of a device's report for a metadata recovery.
 pub const FOUND_PAGE_MAX: usize = 256;
 
 /// Maximum number of snapshot status queries (`Mark`) that the leader sends to a node in one heartbeat response.
 pub const MARKS_MAX: usize = 1024;
-/// Maximum number of snapshots and bookmarks per volume.
+/// Maximum number of snapshots and bookmarks (markers kept of deleted snapshots, for changed-block lists) per volume.
 pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
-/// Maximum number of views in a view table: the snapshots, an equal number of hidden views, one uncommitted snapshot,
-/// and the head.
+/// Maximum number of views (readable states) of one volume: the snapshots, an equal number of deleted snapshots that
+/// are kept hidden for their descendants, one uncommitted snapshot, and the writable head.
 pub const VIEWS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX + 2;
-/// Maximum number of spans (ranges of layers and versions) in a view table.
+/// Maximum number of spans in a volume's table of snapshots. A span assigns a range of the volume's write history to
+/// one snapshot, to the writable head, or to neither.
 pub const SPANS_MAX: usize = 1024;
-/// Number of dead spans (belonging to no view) at which a view table rejects further rollbacks. This reserves spans for
+/// Number of dead spans at which a volume rejects further rollbacks. A dead span is an entry in the volume's table of
+/// snapshots for writes that were rolled back and that no snapshot retains. The limit keeps table entries free for new
 /// snapshots.
 pub const DEAD_SPANS_MAX: usize = (SPANS_MAX - VIEWS_MAX) / 2;
 
@@ -68,15 +71,15 @@ pub const DEVICE_FULL_PERCENT: u64 = 95;
 
 /// Size of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 64;
-/// Maximum size of a frame's control part.
+/// Maximum size of a frame's control part, which holds the encoded message without its block data.
 pub const FRAME_CONTROL_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a frame's data part.
 pub const FRAME_DATA_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of data blocks in one frame.
 pub const FRAME_BLOCKS_MAX: u32 = (FRAME_DATA_BYTES_MAX / BLOCK_BYTES) as u32;
-/// Maximum number of block runs in one response to `Collect`.
+/// Maximum number of extents in one response to `Collect`, the request that lists a replica's block versions.
 pub const COLLECT_RUNS_MAX: usize = 1920;
-/// Maximum number of block runs in one `Damaged` message.
+/// Maximum number of extents in one `Damaged` message, by which a device reports unreadable blocks.
 pub const DAMAGED_RUNS_MAX: usize = 256;
 /// Maximum length of a network address in a message.
 pub const ADDRESS_BYTES_MAX: usize = 255;
@@ -87,16 +90,18 @@ pub const REQUESTS_IN_FLIGHT_MAX: u32 = 1024;
 /// Maximum total data bytes of the in-flight requests on one connection.
 pub const REQUEST_BYTES_IN_FLIGHT_MAX: u64 = 64 << 20;
 
-/// Maximum number of open channels on one connection.
+/// Maximum number of open channels (sessions with individual devices) on one connection to a node.
 pub const CHANNELS_MAX: usize = 256;
-/// Flow-control window of a channel. A client starts no new frame while this many bytes await credit from the device.
+/// Flow-control window of a channel (the session with one device on a shared connection). A client starts no new frame
+/// while this many bytes await credit from the device.
 pub const CHANNEL_WINDOW_BYTES: usize = 2 << 20;
 /// Flow-control cost of a frame in addition to its length, covering the memory of its decoded form.
 pub const FRAME_OVERHEAD_BYTES: usize = 512;
 
-/// Duration of a read grant: the lease that a member gives the holder for reading (`T` in rule 8).
+/// Duration of a read grant: the lease that a replica's device gives the holder, during which the holder may read
+/// without checking that it still holds the volume (`T` in rule 8).
 pub const READ_GRANT_MS: u64 = 1000;
-/// Part of a read grant's duration that the holder relies on: 0.8 `T`, leaving a safety margin.
+/// Time for which the holder relies on a device's read lease: 80 % of `READ_GRANT_MS`, leaving a safety margin.
 pub const READ_GRANT_TRUSTED_MS: u64 = 800;
 /// Interval between pings on an idle connection.
 pub const PING_INTERVAL_MS: u64 = 250;

@@ -16,38 +16,41 @@ pub type Digest = [u8; 32];
 /// The range of block versions that a replica's digest covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DigestRange {
-    /// Lower bound of the versions, exclusive.
+    /// Lower bound of the block versions that the digest covers, exclusive.
     pub above: Version,
-    /// Upper bound of the versions, inclusive: the cut of a committed view.
+    /// Upper bound of the block versions that the digest covers, inclusive: the last write version that a committed
+    /// snapshot includes.
     pub cut: Version,
 }
 
-/// The leader's query about the snapshots on one replica, or the device's response.
+/// The leader's query about which snapshots one replica holds completely, or the device's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// Group whose replica is queried.
     pub group: GroupId,
-    /// Version range for which a digest is requested, if any.
+    /// Range of block versions over which the device should compute a digest of its replica, if any.
     pub range: Option<DigestRange>,
-    /// In a response: the highest cut of any view that is frozen (complete and immutable) on the replica.
+    /// In a response: the last write version included in the newest snapshot that is frozen (complete and immutable) on
+    /// the replica.
     pub frozen: Version,
-    /// In a response: the replica's digest, once computed. In a query: the digest of a member that has the view frozen;
-    /// a replica with the same digest is synced through the cut.
+    /// Digest of a replica's block versions within `range`. In a response: the queried replica's digest, once computed.
+    /// In a query: the digest of another replica known to hold the snapshot completely; if the two are equal, the
+    /// queried replica holds it completely too.
     pub digest: Option<Digest>,
 }
 
-/// Computes the digest of a replica's block list. The result depends neither on how the list is split into runs, nor on
-/// which blocks are damaged.
+/// Computes the digest of a replica's list of block versions. The result depends neither on how the list is split into
+/// extents, nor on which blocks are damaged.
 #[derive(Clone)]
 pub struct ListDigest {
     range: DigestRange,
     hash: digest::Context,
-    /// The most recent run, not yet hashed because the next run may extend it.
+    /// The most recently added extent, not yet hashed because the next one may continue it.
     last: Option<Run>,
 }
 
 impl ListDigest {
-    /// Starts an empty digest over the version range `range`.
+    /// Starts an empty digest that covers the block versions in `walk`.
     pub fn new(walk: DigestRange) -> ListDigest {
         ListDigest {
             range: walk,
@@ -56,8 +59,8 @@ impl ListDigest {
         }
     }
 
-    /// Adds the next run, unless its version is outside the digest's range. Holes copied from a clone's origin are
-    /// skipped, because they read like never-written blocks.
+    /// Adds the next extent to the digest, unless its version is outside the digest's range. Holes copied from a
+    /// clone's origin are skipped, because they read like never-written blocks.
     pub fn add(&mut self, mut run: Run) {
         let version = run.state.version;
         let is_hole = run.state.content.is_hole();
@@ -82,7 +85,7 @@ impl ListDigest {
         self.last = Some(run);
     }
 
-    /// Returns the digest of all added runs.
+    /// Returns the digest of all added extents.
     pub fn finish(mut self) -> Digest {
         self.hash_last();
         self.hash.finish().as_ref().try_into().expect("SHA-256 gives 32 bytes")

@@ -49,7 +49,8 @@ planted! {
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.
     ReuseTooEarly = ("reuse-too-early", "store"),
-    /// Planted bug: a discard does not keep its version as a tombstone.
+    /// Planted bug: a discarded block does not keep the discard's version as a tombstone, so a delayed older write can
+    /// bring the data back.
     ForgetTombstones = ("forget-tombstones", "store"),
     /// Planted bug: compaction moves a block even though it was overwritten after being read.
     MoveUnchecked = ("move-unchecked", "store"),
@@ -58,20 +59,23 @@ planted! {
     MapPageLeavesEarly = ("map-page-leaves-early", "store"),
     /// Planted bug: blocks of the free-space map's journal are dropped before every page has been rewritten.
     MapJournalCutShort = ("map-journal-cut-short", "store"),
-    /// Planted bug: a batch submitted as one write makes only itself durable, ignoring other unflushed writes.
+    /// Planted bug: the store commits a batch with one synchronous write and no flush, although the batch depends on
+    /// earlier writes that are still unflushed.
     FlushNothingElse = ("flush-nothing-else", "store"),
-    /// Planted bug: entries are dropped from the list of recent changes, but the list still claims to reach as far
-    /// back.
+    /// Planted bug: the store drops entries from its list of recent block changes, but still claims that the list
+    /// covers those versions.
     RecentKeepsFloor = ("recent-keeps-floor", "store"),
-    /// Planted bug: a copy that replaces a higher version leaves that version in the list of recent changes.
+    /// Planted bug: when a copy replaces a block that had a higher version, the store's list of recent block changes
+    /// may still report the replaced version.
     RecentTrustsReplicas = ("recent-trusts-copies", "store"),
     /// Planted bug: a device applies writes and copies from older generations.
     GenerationIgnored = ("generation-ignored", "host"),
-    /// Planted bug: a device acknowledges a seal before it is durable.
+    /// Planted bug: a device acknowledges a new holder's `Seal` request before it has stored the generation durably.
     SealNotDurable = ("seal-not-durable", "host"),
-    /// Planted bug: a device acknowledges a seal before an older holder's read grant has expired.
+    /// Planted bug: a device acknowledges a new holder's `Seal` request before an older holder's read lease has
+    /// expired.
     GrantIgnored = ("grant-ignored", "host"),
-    /// Planted bug: a device acknowledges a seal while writes of an older holder are in flight.
+    /// Planted bug: a device acknowledges a new holder's `Seal` request while writes of an older holder are in flight.
     WritesOvertakeSeal = ("writes-overtake-seal", "host"),
     /// Planted bug: a device does not verify the checksums of incoming blocks.
     ChecksumUnverified = ("checksum-unverified", "host"),
@@ -87,35 +91,43 @@ planted! {
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
 /// Planted bug: a device accepts a group configuration that the root has not signed (rule T1).
 UnsignedConfigTaken = ("unsigned-config-taken", "host"),
-/// Planted bug: a device accepts a view table that the root has not signed (rule T2).
+/// Planted bug: a device accepts a volume's table of snapshots although the cluster's root key has not signed it (rule
+/// T2).
 UnsignedTableTaken = ("unsigned-table-taken", "host"),
-/// Planted bug: a replica accepts hole copies into a fully synced snapshot, which should be immutable (rule T3).
+/// Planted bug: a replica lets a copy of absent or zero blocks overwrite a snapshot that it holds completely, and that
+/// should therefore be immutable (rule T3).
 FrozenViewChanged = ("frozen-view-changed", "host"),
-    /// Planted bug: a device accepts a new configuration or descriptor from an older cluster incarnation.
+    /// Planted bug: a device accepts a new group configuration or volume descriptor from metadata servers that a
+    /// recovery has since replaced.
     OldConfigTaken = ("old-configuration-taken", "host"),
-    /// Planted bug: a device seals a new generation with a capability from an older cluster incarnation.
+    /// Planted bug: a device accepts a new holder whose capability comes from metadata servers that a recovery has
+    /// since replaced.
     OldCapabilityTaken = ("old-capability-taken", "host"),
     /// Planted bug: a node abandons its devices when metadata servers of another cluster respond.
     NodesObeyEmptyServer = ("nodes-obey-empty-server", "node"),
-    /// Planted bug: members receive a group configuration only on connect, yet still count towards quorums.
+    /// Planted bug: members receive the group configuration only on connect, yet count towards quorums after it has
+    /// changed.
     AnswerWithoutConfig = ("answer-without-config", "coordinator"),
     /// Planted bug: members receive a changed volume descriptor only on connect.
     WriteBeforeDescribe = ("write-before-describe", "coordinator"),
-    /// Planted bug: a group added by a resize numbers its writes from 1, below the cut of an existing snapshot.
+    /// Planted bug: a group added by a resize numbers its writes from 1, so that they appear to belong to a snapshot
+    /// taken earlier.
     NewGroupBelowCut = ("new-group-below-cut", "coordinator"),
-    /// Planted bug: a group added by a resize is written before an older group has stored the new descriptor.
+    /// Planted bug: a group added by a resize is written before an older group has stored the volume's new size, so a
+    /// metadata recovery could miss the added group.
     NewGroupUnannounced = ("new-group-unannounced", "coordinator"),
     /// Planted bug: a write is acknowledged as soon as it is durable on one replica.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Planted bug: reads go to members that are known to lack blocks of the range.
     ReadFromLagging = ("read-from-lagging", "coordinator"),
-    /// Planted bug: a group is served without first comparing its replicas.
+    /// Planted bug: a new holder serves a group's I/O without first comparing its replicas.
     SkipReconcile = ("skip-reconcile", "coordinator"),
     /// Planted bug: the coordinator continues after seeing a newer generation.
     IgnoreFenced = ("ignore-fenced", "coordinator"),
     /// Planted bug: members are ejected without meta committing the change.
     EjectWithoutCommit = ("eject-without-commit", "coordinator"),
-    /// Planted bug: copies to joining members apply only where they are newer.
+    /// Planted bug: copies to joining members apply only where they are newer, so an unacknowledged write of an earlier
+    /// holder survives on such a member.
     ResyncByHighest = ("resync-by-highest-version", "coordinator"),
     /// Planted bug: joining members count towards the write quorum.
     JoinerCounted = ("joiner-counted-in-quorum", "coordinator"),
@@ -133,27 +145,32 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     OnlyCopySwapped = ("only-copy-swapped", "coordinator"),
     /// Planted bug: blocks once found blank (absent or zero) are still treated as blank after a write.
     BlankAfterWrite = ("blank-after-write", "coordinator"),
-    /// Planted bug: the stable watermark sent to members covers writes that they may not have yet.
+    /// Planted bug: the stable watermark (the version up to which all in-sync members have every write) covers writes
+    /// that they may not have yet.
     StableTooEarly = ("stable-too-early", "coordinator"),
-    /// Planted bug: members that were ignored while another device was replacing them stay ignored after they return.
+    /// Planted bug: missing members that the holder wrote off in favor of a replacement device stay unused after they
+    /// return, because the holder does not switch to a new generation.
     ReturnedIgnored = ("returned-ignored", "coordinator"),
-    /// Planted bug: a replica comparison restarts without the source of a repair copy that may still arrive.
+    /// Planted bug: a replica comparison restarts without the member from which a still undelivered copy was read, so
+    /// that copy can later bring a newer version than the comparison found.
     LateRepairIgnored = ("late-repair-ignored", "coordinator"),
     /// Planted bug: guest I/O waits until the replica comparison has finished.
     NoEarlyIo = ("no-early-io", "coordinator"),
-    /// Planted bug: a read during the replica comparison returns a block on which members disagree, without writing it
-    /// back.
+    /// Planted bug: a read during the replica comparison returns a block on which members disagree, without first
+    /// rewriting it on a quorum. A later read can then return different data.
     NoWriteBack = ("no-write-back", "coordinator"),
     /// Planted bug: a read during the replica comparison completes with the response of a single member.
     EarlyReadOfOne = ("early-read-of-one", "coordinator"),
     /// Planted bug: a replica comparison skips blocks that an in-flight write has reached on some member.
     OpenWriteNotCompared = ("open-write-not-compared", "coordinator"),
-    /// Planted bug: the stable watermark is also sent to members that are still being filled.
+    /// Planted bug: the stable watermark, which tells a member that it has every write up to some version, is also sent
+    /// to members that are still being filled.
     JoinerToldStable = ("joiner-told-stable", "coordinator"),
-    /// Planted bug: a returning member is compared only above its watermark, even though older blocks have changed
-    /// since.
+    /// Planted bug: a returning member is resynced only above its watermark (the version up to which it had every
+    /// write), even though blocks with lower versions have changed since.
     OldWatermarkTrusted = ("old-watermark-trusted", "coordinator"),
-    /// Planted bug: a returning member lists all its blocks instead of only those above its watermark.
+    /// Planted bug: a returning member lists all its blocks for the resync, instead of only those above its watermark
+    /// (the version up to which it had every write).
     WholeRejoin = ("whole-rejoin", "coordinator"),
     /// Planted bug: members are judged by response time instead of progress, including time in which the holder itself
     /// was paused.
@@ -170,7 +187,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     HandoverIgnored = ("handover-ignored", "client"),
     /// Planted bug: a new block device takes the disk from a live guest (rule D7).
     DeviceTakesAtOnce = ("device-takes-at-once", "client"),
-    /// Planted bug: a block device may follow any guest, not only one of the same migrating VM (rule D8).
+    /// Planted bug: a new block device may read alongside any guest and then take its disk, which only a migration
+    /// target of the same VM should be allowed to do (rule D8).
     FamilyIgnored = ("family-ignored", "client"),
     /// Planted bug: a follower (migration target) takes the disk before its first write (rule D8).
     FollowerTakesEarly = ("follower-takes-early", "client"),
@@ -178,8 +196,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     AheadAfterWrite = ("ahead-after-write", "client"),
     /// Planted bug: read-ahead blocks are returned without any member confirming that the holder is still current.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
-    /// Planted bug: no repair worker is assigned to a volume that was released with unequal replicas, or whose holder
-    /// died.
+    /// Planted bug: no repair worker is assigned to a volume that was released while its replicas were out of sync, or
+    /// whose holder died.
     LeftUnsettled = ("left-unsettled", "meta"),
     /// Planted bug: a guest is considered dead as soon as its export releases the volume (rule D7).
     ReleaseIsDeath = ("release-is-death", "meta"),
@@ -187,16 +205,18 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     LeftClose = ("left-close", "meta"),
     /// Planted bug: a node that is being drained keeps its replicas.
     LeftOnDrained = ("left-on-drained", "meta"),
-    /// Planted bug: balancing moves a replica closer to the group's other replicas (rule L1).
+    /// Planted bug: balancing moves a replica into a room, rack or host that it shares with more of the group's other
+    /// replicas than before (rule L1).
     BalanceCloser = ("balance-closer", "meta"),
-    /// Planted bug: balancing moves a replica that is too large for the difference in fill level between the devices
-    /// (rule L3).
+    /// Planted bug: balancing moves a replica so large that the target device ends up too much fuller than the source,
+    /// and the replica could be moved back and forth (rule L3).
     BalanceOvershoots = ("balance-overshoots", "meta"),
     /// Planted bug: replicas are never moved from fuller devices to emptier ones.
     LeftUnbalanced = ("left-unbalanced", "meta"),
     /// Planted bug: a lost replica that is needed for the write quorum is never replaced.
     LeftLost = ("left-lost", "meta"),
-    /// Planted bug: no spare is assigned for a replica that can be neither compared nor ejected.
+    /// Planted bug: no replacement device is assigned for a replica that rejects the holder's comparison requests and
+    /// can't be ejected, because too few members would remain.
     LeftRefusing = ("left-refusing", "meta"),
     /// Planted bug: the leader treats the changes in a heartbeat as a node's complete attachment list, ignoring the
     /// digest.
@@ -208,69 +228,90 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// Planted bug: after a metadata recovery, generations continue directly from the highest known one.
     GenerationsNotRaised = ("generations-not-raised", "meta"),
-    /// Planted bug: a block written into a view is not propagated to its descendants (rule V1).
+    /// Planted bug: a block repaired in a snapshot is not updated in the later snapshots and the head that inherit it
+    /// (rule V1).
     RepairSkipsDescendants = ("repair-skips-descendants", "store"),
     /// Planted bug: an overwritten block is freed although a snapshot still references it (rule V2).
     SharedBlockFreed = ("shared-block-freed", "store"),
-    /// Planted bug: an index page is modified before the pages of deleted views are removed (rule V5).
+    /// Planted bug: a page of the block index is modified before the pages that deleted snapshots have for the same
+    /// blocks are removed, so a block can be freed twice (rule V5).
     ChangeBeforeRemove = ("change-before-remove", "store"),
-    /// Planted bug: a write is buffered although its chunk already has a newer write (rule B1).
+    /// Planted bug: the store buffers a write's index change although the write's chunk already has a newer write (rule
+    /// B1).
     LateWriteBuffered = ("late-write-buffered", "store"),
-    /// Planted bug: a merge frees a replaced block although a snapshot still references it (rule B3).
+    /// Planted bug: when the store merges buffered changes into its block index, it frees a replaced block although a
+    /// snapshot still references it (rule B3).
     MergeFreesInherited = ("merge-frees-inherited", "store"),
-    /// Planted bug: a device reverts to an older view table (rule V8).
+    /// Planted bug: a device reverts to an older version of a volume's table of snapshots (rule V8).
     OlderTableTaken = ("older-table-taken", "host"),
-    /// Planted bug: a device accepts list and copy requests regardless of their table number (rule V16).
+    /// Planted bug: a device accepts list and copy requests that were made for a different table of snapshots, such as
+    /// the one before a snapshot was deleted (rule V16).
     CopyAcrossMerge = ("copy-across-merge", "host"),
-    /// Planted bug: a device reads a snapshot using the cut in its own view table instead of the reader's.
+    /// Planted bug: a device serves a snapshot read using the cut (the last write version that the snapshot includes)
+    /// from its own table of snapshots, instead of the one that the reader got from meta.
     ReadWithoutCut = ("read-without-cut", "host"),
-    /// Planted bug: writes above a snapshot's cut reach a device before the new view table, and are accepted (rule V8).
+    /// Planted bug: writes made after a snapshot reach a device before it has learned of the snapshot, and are
+    /// accepted, which overwrites the snapshot's data (rule V8).
     LateTable = ("late-table", "coordinator"),
-    /// Planted bug: a holder reports a snapshot as ready while writes below the cut are in flight (rule V9).
+    /// Planted bug: a holder reports a snapshot as ready to commit while writes that belong to it are in flight (rule
+    /// V9).
     EarlyProposal = ("early-proposal", "coordinator"),
-    /// Planted bug: a read goes to a member that lacks the block in an older layer (rule V12).
+    /// Planted bug: a read goes to a member that missed a write to the block before the latest snapshot, and so returns
+    /// old data (rule V12).
     HoldersOfOneLayer = ("holders-of-one-layer", "coordinator"),
-    /// Planted bug: in a multi-volume snapshot, writes above the cut are acknowledged before all volumes have closed
-    /// their heads.
+    /// Planted bug: in a multi-volume snapshot, one volume acknowledges later writes before all volumes have fixed
+    /// their snapshot point, so the snapshots can be mutually inconsistent.
     AckBeforeAllClosed = ("ack-before-all-closed", "coordinator"),
     /// Planted bug: a discard on a clone marks the block absent, so the origin's data reappears.
     CloneDiscardsAsAbsence = ("clone-discards-as-absence", "client"),
     /// Planted bug: a clone is detached from its origin before every member has all the origin's blocks.
     OriginEndedEarly = ("origin-ended-early", "client"),
-    /// Planted bug: a backup run uploads its catalog before its manifest (rule BK1).
+    /// Planted bug: a backup job uploads the catalog that lists the new backup before the manifest that describes its
+    /// data, so a crash leaves a listed backup without data (rule BK1).
     CatalogFirst = ("catalog-first", "backup"),
-    /// Planted bug: a backup run chooses its parent before it begins (rule BK2).
+    /// Planted bug: a backup job chooses the earlier catalog (list of backups) to build on before it has registered
+    /// itself in the store, so a concurrent job's backup can be dropped (rule BK2).
     ParentBeforeBegin = ("parent-before-begin", "backup"),
-    /// Planted bug: a backup run reports success although a higher-numbered run has begun (rule BK2).
+    /// Planted bug: a backup job reports success although a later job for the same volume has begun, whose list of
+    /// backups may omit this one (rule BK2).
     RunUnconfirmed = ("run-unconfirmed", "backup"),
-    /// Planted bug: two backup runs can have the same name (rule BK3).
+    /// Planted bug: two backup jobs can use the same object names in the store, and so overwrite each other (rule BK3).
     RunNameReused = ("run-name-reused", "backup"),
-    /// Planted bug: a backup builds on a manifest found in the store instead of one from its parent (rule BK4).
+    /// Planted bug: a backup builds on a manifest that it finds in the store, instead of one listed in the preceding
+    /// catalog of backups, so garbage collection may delete its data (rule BK4).
     BaseNotFromParent = ("base-not-from-parent", "backup"),
-    /// Planted bug: an incremental backup starts from an arbitrary bookmark of the volume (rule BK5).
+    /// Planted bug: an incremental backup uploads the changes since an arbitrary bookmark (marker of a deleted
+    /// snapshot), instead of since the previous backup's snapshot, and so misses changes (rule BK5).
     BaseByAnyBookmark = ("base-by-any-bookmark", "backup"),
     /// Planted bug: a backup keeps the old data of a discarded block (rule BK6).
     DiscardNotBackedUp = ("discard-not-backed-up", "backup"),
-    /// Planted bug: an unfinished backup resumes from a newer snapshot (rule BK7).
+    /// Planted bug: an unfinished backup resumes with a newer snapshot than it started with, so the part already
+    /// uploaded is stale (rule BK7).
     ResumeNewerSnapshot = ("resume-newer-snapshot", "backup"),
-    /// Planted bug: the backup sweep (garbage collection) runs although the highest run has no catalog (rule BK8).
+    /// Planted bug: garbage collection of backups proceeds although the latest backup job has not written its catalog
+    /// (list of backups), and so may delete objects that the job needs (rule BK8).
     SweepUnsettled = ("sweep-unsettled", "backup"),
-    /// Planted bug: the backup sweep (garbage collection) deletes objects of higher-numbered runs (rule BK8).
+    /// Planted bug: garbage collection of backups also deletes objects uploaded by jobs later than the one whose
+    /// catalog (list of backups) it has read (rule BK8).
     SweepHigherRuns = ("sweep-higher-runs", "backup"),
     /// Planted bug: the backup sweep (garbage collection) continues despite an unreadable manifest (rule BK9).
     SweepFailsOpen = ("sweep-fails-open", "backup"),
-    /// Planted bug: a backup run continues from a log that is behind the one recorded by meta (rule BK9).
+    /// Planted bug: a backup job continues although the store's history of jobs ends before the last one that meta has
+    /// recorded, which shows that the store has lost objects (rule BK9).
     LogBehindAccepted = ("log-behind-accepted", "backup"),
-    /// Planted bug: the backup sweep (garbage collection) keeps only objects referenced by the highest catalog (rule
-    /// BK10).
+    /// Planted bug: garbage collection of backups keeps only objects referenced by the newest catalog (list of
+    /// backups), instead of by every catalog within the grace period (rule BK10).
     SweepWithoutGrace = ("sweep-without-grace", "backup"),
-    /// Planted bug: a former owner of a backup series can still add backups to it (rule BK14).
+    /// Planted bug: a former owner of a backup series (the chain of backups of one volume) can still add backups to it
+    /// after a takeover (rule BK14).
     OwnerNotChecked = ("owner-not-checked", "backup"),
-    /// Planted bug: meta allocates the same layer number twice (rule V11).
+    /// Planted bug: meta gives two snapshot attempts the same layer number, the number that tags the writes made after
+    /// a snapshot (rule V11).
     ReusedNumber = ("reused-number", "meta"),
-    /// Planted bug: in a multi-volume snapshot, meta lets holders resume before all volumes have closed their heads.
+    /// Planted bug: in a multi-volume snapshot, meta lets holders resume acknowledging writes before all volumes have
+    /// fixed their snapshot point.
     GoOnEarly = ("go-on-early", "meta"),
-    /// Planted bug: no repair worker is assigned to a volume whose devices lack its current view table.
+    /// Planted bug: no repair worker is assigned to a volume whose devices lack its current table of snapshots.
     LeftUntold = ("left-untold", "meta"),
     /// Planted bug: meta confirms a snapshot on the report of a single member (rule T2).
     ConfirmedByOne = ("confirmed-by-one", "meta"),

@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-/// Scheduling weight of a volume for which none is set.
+/// Scheduling weight (relative share of a busy device) of a volume for which none is set.
 pub const WEIGHT_DEFAULT: u16 = 100;
-/// Maximum scheduling weight.
+/// Maximum scheduling weight, a volume's relative share of a busy device.
 pub const WEIGHT_MAX: u16 = 1000;
 /// Maximum configurable duration of a burst.
 pub const BURST_SECONDS_MAX: u32 = 86_400;
@@ -44,7 +44,7 @@ pub struct Share {
 pub struct Qos {
     /// Rate limits, enforced by the holder.
     pub rates: Rates,
-    /// Guaranteed IOPS and weight, enforced by the devices.
+    /// Guaranteed IOPS and relative share of a busy device (weight), enforced by the devices.
     pub share: Share,
 }
 
@@ -53,7 +53,8 @@ fn or<T: Default + PartialEq>(own: T, default: T) -> T {
 }
 
 impl Share {
-    /// Returns the effective weight: `WEIGHT_DEFAULT` if none is set.
+    /// Returns the volume's scheduling weight (its relative share of a busy device), or `WEIGHT_DEFAULT` if none is
+    /// set.
     pub fn weight(self) -> u16 {
         or(self.weight, WEIGHT_DEFAULT)
     }

@@ -13,17 +13,20 @@ pub struct Quorums {
 }
 
 impl Quorums {
-    /// `S(I)`: number of members that must be sealed to complete the attachment of a group (rule 6).
+    /// Returns how many of a group's `in_sync` members must have recorded a new holder's generation before it may use
+    /// the group. The remaining members are then too few to acknowledge a write of an older holder (`S(I)`, rule 6).
     pub fn seal(self, in_sync: usize) -> usize {
         (in_sync + 1).saturating_sub(self.w()).max(1)
     }
 
-    /// `C(I)`: number of members that must confirm the holder's generation before a read is returned (rule 17).
+    /// Returns how many of a group's `in_sync` members must confirm that no newer holder exists before a read is
+    /// returned (`C(I)`, rule 17).
     pub fn confirm(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }
 
-    /// `q(I)`: number of members that must have a write durably before it is acknowledged (rule 12).
+    /// Returns how many of a group's `in_sync` members must have a write durably before it is acknowledged (`q(I)`,
+    /// rule 12).
     pub fn write(self, in_sync: usize) -> usize {
         match self.allow_single_replica {
             true => self.w().min(in_sync).max(1),
@@ -31,8 +34,8 @@ impl Quorums {
         }
     }
 
-    /// Number of members of a proposed in-sync set that must be known to hold every acknowledged write durably (rule
-    /// 19).
+    /// Returns how many members of a proposed in-sync set of size `in_sync` must be known to hold every acknowledged
+    /// write durably, before the change may be sent to meta (rule 19).
     pub fn propose(self, in_sync: usize) -> usize {
         self.w().min(in_sync)
     }

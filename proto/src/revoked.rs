@@ -22,12 +22,13 @@ const _: () = assert!(PAGES_MAX as usize * PAGE_KEYS_MAX >= REVOKED_KEYS_MAX);
 /// The complete list of revoked keys, as a node passes it to a device for storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RevokedPages {
-    /// Cluster incarnation that issued the list.
+    /// Cluster incarnation (a number that increases with each metadata recovery) in which the list of revoked keys was
+    /// issued.
     pub incarnation: ClusterIncarnation,
     /// Increases with each revoked key, so that metadata servers running on an old copy of their state can't remove
     /// keys from a device's list.
     pub revision: Revision,
-    /// The signed pages.
+    /// The fingerprints of the revoked keys, split into pages that are each signed by the root key.
     pub pages: Vec<Bytes>,
 }
 

@@ -19,7 +19,8 @@ use crate::views::ViewTable;
 pub struct ConfigProof {
     /// Mapping from chunks to groups.
     pub layout: Layout,
-    /// True if the volume has had snapshots, in which case no device may join without a view table.
+    /// True if the volume has had snapshots. A device may then join the group only after it has received the volume's
+    /// table of snapshots.
     pub has_table: bool,
     signature: Signature,
 }
@@ -36,7 +37,7 @@ impl ConfigProof {
         out.put_bytes(&self.signature.0);
     }
 
-    /// Decodes a proof. Does not verify the signature.
+    /// Decodes a `ConfigProof`, the signed part that accompanies a group configuration. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Box<ConfigProof>, DecodeError> {
         Ok(Box::new(ConfigProof {
             layout: Layout::new(reader.u32()?, reader.u64()?).ok_or(DecodeError::Invalid("layout"))?,
@@ -76,7 +77,7 @@ impl GroupConfig {
             .is_some_and(|proof| roots.have_signed(&self.signed_bytes(cluster, group), &proof.signature))
     }
 
-    /// Returns a copy of this configuration without its proof.
+    /// Returns a copy of this configuration without its `proof`, which holds the root key's signature.
     #[must_use]
     pub fn unsigned(&self) -> GroupConfig {
         GroupConfig {
@@ -98,20 +99,23 @@ impl GroupConfig {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 pub enum OriginUse {
-    /// The volume is a clone that reads from its origin. A device assumes this until it sees a proof to the contrary.
+    /// The volume is a clone that reads from its origin snapshot. A device assumes this until it sees signed state from
+    /// meta that says otherwise.
     #[default]
     Reads = 0,
-    /// The clone is being flattened: its holder copies the origin's blocks into the oldest view.
+    /// The clone is being flattened: its holder copies the origin snapshot's blocks into the clone, to make it
+    /// independent.
     Flattens = 1,
     /// The volume has no origin.
     None = 2,
 }
 
-/// Limits on what one holder may do with a committed view table, with the root's signature over the limits and the
-/// table.
+/// Limits on how one holder may extend a volume's committed table of snapshots, with the root key's signature over the
+/// limits and the table. Lets devices reject tables forged by a compromised holder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableProof {
-    /// Highest layer number that a snapshot attempt may use.
+    /// Highest layer number that meta has allocated, and so the highest that the holder may give to the writes
+    /// following a new snapshot.
     pub last_number: Layer,
     /// Generations below this one were granted before the last metadata recovery.
     pub generation_floor: u32,
@@ -136,8 +140,8 @@ impl TableProof {
     /// Encoded size in bytes.
     pub const BYTES: usize = 4 + 4 + 1 + 64;
 
-    /// Returns true if a root key of this cluster signed `table` for `holder`. The holder may have added one
-    /// uncommitted snapshot attempt to it.
+    /// Returns true if a root key of this cluster signed the snapshot table `table` for `holder`. The holder may have
+    /// added one uncommitted snapshot to the table since it was signed.
     pub fn allows(&self, roots: &Roots, cluster: ClusterId, holder: Holder, table: &ViewTable) -> bool {
         let committed = table.abort_attempt();
         let is_own = table.uncommitted().is_none_or(|closed| {
@@ -158,7 +162,7 @@ impl TableProof {
         out
     }
 
-    /// Decodes a proof. Does not verify the signature.
+    /// Decodes a `TableProof`, the signed part that accompanies a table of snapshots. Does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Box<TableProof>, DecodeError> {
         Ok(Box::new(TableProof {
             last_number: Layer(reader.u32()?),
@@ -184,8 +188,8 @@ impl TableProof {
 }
 
 impl VolumeViews {
-    /// Signs the view table with the cluster's root key. The signature is bound to one attachment, so a later holder
-    /// can't replay it.
+    /// Signs the volume's table of snapshots with the cluster's root key. The signature is bound to one attachment, so
+    /// a later holder can't replay it.
     #[must_use]
     pub fn sign(mut self, root: &SecretKey, cluster: ClusterId, holder: Holder) -> VolumeViews {
         self.proof.signature = root.sign(&self.proof.signed_bytes(cluster, holder, &self.table));

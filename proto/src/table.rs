@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 
 /// A typed index into a [`Table`].
 pub trait Key: Copy {
-    /// Creates the key for index `index`. Panics if the index is out of range for this key type.
+    /// Creates the key for index `place`. Panics if the index is out of range for this key type.
     fn from_index(place: usize) -> Self;
 
     /// Returns the index that this key stands for.

@@ -10,24 +10,29 @@ use crate::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
 use crate::signed::TableProof;
 use crate::views::ViewTable;
 
-/// The state of a volume's views (snapshots and head), as committed by meta.
+/// The state of a volume's views (its snapshots and its writable head), as committed by meta.
 ///
-/// The snapshot attempt with layer number `n` is committed if the table's head is `n`. It can never be committed once
-/// `last_number` is above `n`. Nothing else ends an attempt after [`Reply::Ready`] (rule V17).
+/// A snapshot attempt is identified by the layer number `n` that it gives to the new head. It is committed if the
+/// table's head is `n`. It can never be committed once `last_number` is above `n`. Nothing else ends an attempt after
+/// [`Reply::Ready`] (rule V17).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeViews {
     pub table: ViewTable,
-    /// The last layer number that meta has allocated.
+    /// The last layer number that meta has allocated. Each snapshot attempt or rollback takes a new one, to tag the
+    /// writes that follow it.
     pub last_number: Layer,
-    /// Offset beyond which no view has data. After a rollback it may exceed the size of the volume.
+    /// Offset beyond which neither the volume nor any of its snapshots has data. After a rollback it may exceed the
+    /// size of the volume.
     pub extent_bytes: u64,
-    /// True if the devices lack view state that only a holder can send them. Snapshot readers may be waiting for it.
+    /// True if the devices lack snapshot state, such as the current table of snapshots, that only a holder can send
+    /// them. Snapshot readers may be waiting for it.
     pub needs_distribution: bool,
-    /// The last generation in which blocks changed without getting a newer version: through flattening, the closing of
-    /// dead spans, or a metadata recovery. A watermark up to this generation can't be trusted for a device that was
-    /// offline then (rule 72).
+    /// The last generation in which blocks changed without getting a newer version: by copying a clone's origin into
+    /// it, by reclaiming the version ranges of rolled-back history, or by a metadata recovery. A device that was
+    /// offline then can't be resynced by comparing only newer versions (rule 72).
     pub rewritten: Generation,
-    /// The signed proof that the holder sends to devices along with the table.
+    /// The root key's signature of `table`, with the limits that it covers. The holder sends it to devices along with
+    /// the table.
     pub proof: Box<TableProof>,
 }
 
@@ -36,7 +41,7 @@ pub struct VolumeViews {
 pub struct CloneOrigin {
     /// Volume that the snapshot belongs to.
     pub volume: VolumeId,
-    /// Layer number that identifies the snapshot's view.
+    /// Layer number that identifies the snapshot within its volume.
     pub layer: Layer,
     /// The snapshot's cut: the highest version that it contains.
     pub cut: Version,
@@ -50,32 +55,35 @@ pub struct Task {
     pub volume: VolumeId,
     /// Generation of the addressed holder. A holder with a different generation ignores the task.
     pub generation: Generation,
-    /// Current revision of the volume's descriptor. A holder with an older one queries meta for the groups, without
-    /// delaying the step.
+    /// Current revision of the volume's descriptor (the record of its size and settings). A holder with an older one
+    /// queries meta for the volume's groups, without delaying the task.
     pub revision: Revision,
-    /// The committed views, which the holder adopts before executing `step`.
+    /// The volume's snapshots as committed by meta, which the holder adopts before executing `step`.
     pub views: VolumeViews,
-    /// Action for the holder to take after adopting `views`.
+    /// Action for the holder to take after adopting the snapshot state in `views`.
     pub step: Step,
 }
 
-/// Action that a task requests from a holder. The layer number of the snapshot attempt is [`VolumeViews::last_number`].
+/// Action that a snapshot task from meta requests from a holder. The snapshot attempt concerned is identified by
+/// [`VolumeViews::last_number`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Only adopt the task's views. No reply is expected.
+    /// Only adopt the snapshot state that the task carries. No reply is expected.
     Refresh,
-    /// Reply with [`Reply::Prepared`] if the head could be closed now.
+    /// Reply with [`Reply::Prepared`] if the holder could take a snapshot now.
     Prepare,
-    /// Close the head for a snapshot, at most once per layer number.
+    /// Fix the snapshot point: earlier writes belong to the snapshot, and later ones to a new writable head. Done at
+    /// most once per snapshot attempt.
     Close {
-        /// For a multi-volume snapshot: the maximum time to hold back acknowledgements and reads of writes above the
-        /// cut.
+        /// For a multi-volume snapshot: the maximum time to hold back acknowledgements and reads of writes made after
+        /// the snapshot point, while the other volumes fix theirs.
         hold: Option<Duration>,
     },
-    /// Release the held-back acknowledgements, because all holders have closed their heads.
+    /// Release the write acknowledgements held back for a multi-volume snapshot, because all volumes have fixed their
+    /// snapshot point.
     Resume,
-    /// For a repair worker: release the volume as soon as its in-sync replicas are equal. A rollback is waiting for
-    /// that.
+    /// For a repair worker (a node that attaches an unused volume to repair it): release the volume as soon as its
+    /// in-sync replicas hold identical data. A rollback is waiting for that.
     Settle,
 }
 
@@ -94,23 +102,25 @@ pub struct TaskResponse {
 /// A holder's progress with a snapshot attempt, as reported to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// The holder could close the head now.
+    /// The holder could take the snapshot now.
     Prepared,
-    /// The holder has closed the head, and is holding back write acknowledgements.
+    /// The holder has fixed the snapshot point, and is holding back write acknowledgements until the other volumes of a
+    /// multi-volume snapshot have done so too.
     Closed,
-    /// Every write below the cut has finished, so meta may commit the snapshot (rule V9). Any held-back
-    /// acknowledgements were released only after [`Step::Resume`].
+    /// Every write that belongs to the snapshot has finished, so meta may commit it (rule V9). In a multi-volume
+    /// snapshot, this also confirms that the holder held back its write acknowledgements until [`Step::Resume`].
     Ready {
         /// The snapshot's cut: the highest version that it contains.
         cut: Version,
-        /// The size of the volume at the cut.
+        /// Size of the volume at the instant of the snapshot.
         size_bytes: u64,
     },
-    /// The holder released its held-back acknowledgements before the leader allowed it, and has aborted the attempt.
+    /// In a multi-volume snapshot, the time limit for holding back write acknowledgements expired before the leader
+    /// allowed the holder to resume. The holder has released them and aborted the snapshot attempt.
     HoldExpired,
-    /// The holder has aborted the attempt.
+    /// The holder has aborted the snapshot attempt.
     Aborted {
-        /// The group that was not ready in time. If `None`, the leader starts another attempt.
+        /// The group that was not ready for the snapshot in time. If `None`, the leader starts another attempt.
         group: Option<GroupIndex>,
     },
 }

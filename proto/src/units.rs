@@ -9,7 +9,7 @@ pub use parse::{ParseByteSizeError, nearest_sizes};
 use crate::ids::ChunkIndex;
 use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
 
-/// A run of consecutive blocks within one chunk; never empty and never past the chunk's end. Ordered by chunk, then
+/// A range of consecutive blocks within one chunk; never empty and never past the chunk's end. Ordered by chunk, then
 /// start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockRange {

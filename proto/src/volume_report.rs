@@ -11,13 +11,14 @@ use crate::views::StampedTable;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VolumeReport {
     pub volume: VolumeId,
-    /// The generation that the device has sealed, or that the holder was granted.
+    /// The highest generation that the device has recorded for the volume, or the generation that the holder was
+    /// granted.
     pub sealed: Generation,
-    /// The volume's descriptor with the highest known revision.
+    /// The newest known descriptor of the volume (the signed record of its name, size, key and settings).
     pub descriptor: Option<Descriptor>,
     /// The newest committed configuration of each group. A device lists only the groups of which it has a replica.
     pub groups: Vec<(GroupIndex, GroupConfig)>,
-    /// The last view table that the device accepted, or that the holder sent.
+    /// The last table of the volume's snapshots that the device accepted, or that the holder sent.
     pub table: Option<StampedTable>,
 }
 

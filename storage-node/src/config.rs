@@ -30,7 +30,8 @@ pub struct NodeConfig {
     pub listen: SocketAddr,
     /// The `host:port` at which clients reach the node. Empty means the listening address.
     pub advertise: String,
-    /// Client of the metadata servers, which also holds the node's identity. Its principal needs role `node`.
+    /// Client for calls to the metadata servers, which also holds the node's TLS identity. The credential that it uses
+    /// must have role `node`.
     pub meta: MetaClient,
     /// Physical location of the node: room, rack and host.
     pub domain: FailureDomain,
@@ -39,7 +40,8 @@ pub struct NodeConfig {
     /// Settings for the devices' background work (scrub and compaction). The wall-clock time given here is ignored in
     /// favour of the machine's clock.
     pub background: BackgroundConfig,
-    /// Total memory for the indexes and the lists of recent changes of all the node's devices: see [`memory`].
+    /// Memory budget shared by all devices of the node, for their block indexes and their lists of recent writes (used
+    /// to compare replicas quickly): see [`memory`].
     pub memory: ByteSize,
     /// Limits that only tests and unusual machines need to change.
     pub limits: NodeLimits,
@@ -86,7 +88,7 @@ pub struct NodeLimits {
     /// Interval between attempts to open a device that was unusable when the node started. Also the initial delay
     /// before reopening a device that fails later.
     pub retry_interval: Duration,
-    /// Limits of each device's `DeviceHost`.
+    /// Limits of each device's `DeviceHost`, the state machine that checks and schedules client requests.
     pub host: HostLimits,
     /// Limits of each device's store. The memory limits are derived from [`NodeConfig::memory`]. `preallocates` and
     /// `zero_ahead` are set for files and cleared for block devices.

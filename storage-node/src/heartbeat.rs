@@ -53,22 +53,24 @@ pub(crate) struct Reporter {
     advertised: String,
     domain: admin::Location,
     run: [u8; 16],
-    /// The node id and the devices of the current registration. `None` if the node must register.
+    /// The node id that the metadata service assigned at registration, and the devices that were registered. `None` if
+    /// the node must register.
     registered: Option<(u64, Vec<DeviceId>)>,
-    /// Devices that the metadata service has found to have lost acknowledged commits. The next registration confirms
-    /// the loss.
+    /// Devices that have lost acknowledged writes, according to the metadata service's response to a registration. The
+    /// node registers again to confirm that it knows of the loss.
     lost_writes: Vec<DeviceId>,
     interval: Duration,
     disks: DiskHardware,
     load: load::LoadReporter,
     usage: BTreeMap<DeviceId, usage::ReportedUsage>,
     heartbeats: Heartbeats,
-    /// The most recently fetched tenant policy, with its digest.
+    /// The most recently fetched tenant policy (volumes over quota, public snapshots), with the digest that identifies
+    /// its version.
     policy: (u64, crate::host::Policy),
     /// The part of the list of revoked keys that has been fetched so far, and its signed pages.
     revoked: (internal::RevokedList, Vec<bytes::Bytes>),
-    /// Queries about frozen views and replica digests from the last heartbeat response, to be answered in the next
-    /// heartbeat.
+    /// The metadata leader's queries from the last heartbeat response, to be answered in the next heartbeat. Each asks
+    /// whether a replica has all data of a snapshot, or for a digest of that data.
     mark_queries: Vec<internal::Mark>,
     /// Publishes the volumes that the metadata service wants this node to repair.
     repair_tasks: watch::Sender<RepairTasks>,
@@ -329,7 +331,8 @@ impl Reporter {
         });
     }
 
-    /// Reports the replicas that a device holds, and drops those that the metadata service says are no longer needed.
+    /// Reports the replicas that `device` holds to the metadata service, and deletes those that its response lists as
+    /// no longer needed.
     async fn inventory(
         &self,
         node_id: u64,
@@ -425,7 +428,8 @@ async fn refresh_statuses(devices: &mut [Device]) {
     }
 }
 
-/// Collects the devices' responses to the metadata leader's queries about frozen views and replica digests.
+/// Collects the devices' responses to the metadata leader's `pending` queries. Each query asks whether a replica has
+/// all data of a snapshot, or for a digest of that data.
 async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::Mark> {
     let pending = Vec::from_iter(pending.iter().filter_map(internal::Mark::to_mark));
     let end = Instant::now() + INTERVAL;
@@ -444,8 +448,9 @@ async fn marks(devices: &[Device], pending: &[internal::Mark]) -> Vec<internal::
     responses
 }
 
-/// Updates the last known status of an unresponsive device: clears its live attachments, and marks it as failed if
-/// there is an error in `trouble` or `silence` has reached `THREAD_TIMEOUT`.
+/// Updates `last`, the last known status of a device whose thread has been unresponsive for `silence`. Clears its list
+/// of attached volumes, and marks the device as failed if `trouble` holds an error or `silence` has reached
+/// `THREAD_TIMEOUT`.
 fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
     last.held.clear();
     if let Some(trouble) = trouble {
@@ -486,7 +491,8 @@ fn report_of(device: &Device, disks: &DiskHardware) -> Option<internal::DeviceHe
     Some(report)
 }
 
-/// Returns the attachments whose holder is connected to any of the devices.
+/// Returns the volume attachments (volume and generation) whose writing client is currently connected to any of
+/// `devices`.
 fn live_attachments(devices: &[Device]) -> BTreeSet<Holder> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());
     statuses.flat_map(|status| status.held.iter().copied()).collect()

@@ -69,9 +69,9 @@ pub struct Damage {
     pub object: String,
     /// Human-readable description of the damage.
     pub reason: String,
-    /// Names of the backups that need the object, newest first. Empty if only the unfinished backup needs it.
+    /// Names of the complete backups that need the object, newest first. Empty if only an unfinished backup needs it.
     pub backups: Vec<String>,
-    /// Byte ranges of the volume that are affected in the newest of those backups.
+    /// Byte ranges of the volume that the damage affects in the newest backup that needs the object.
     pub ranges: Ranges,
 }
 
@@ -166,8 +166,8 @@ impl Store {
         Ok(verified)
     }
 
-    /// Records `damage` in the series' catalog, so that the next backup uploads the affected blocks again. Returns the
-    /// new catalog, or `None` if all of it was already recorded.
+    /// Records `damage` in the catalog (list of backups) of `series`, so that the next backup uploads the affected
+    /// blocks again. Returns the new catalog, or `None` if all the damage was already recorded.
     pub async fn record_damage(&self, series: Series, damage: &[Damage]) -> Result<Option<Catalog>> {
         let ids: Vec<ObjectId> = damage
             .iter()
@@ -218,8 +218,8 @@ impl SeriesFolder<'_> {
         Ok(checked.err())
     }
 
-    /// Finds the backups and volume ranges affected by each object in `damaged`. Objects that `catalog` does not need are
-    /// omitted.
+    /// Finds the backups and volume ranges affected by each damaged object in `flaws`. Objects that no backup in
+    /// `catalog` needs are omitted.
     pub(crate) async fn locate(
         self,
         catalog: &Catalog,
@@ -271,7 +271,8 @@ impl SeriesFolder<'_> {
         Ok(found.into_values().collect())
     }
 
-    /// Returns the damaged objects that one section needs, each with the volume ranges that it affects.
+    /// Returns the objects in `flaws` that hold the block map or data of the volume's 64 GiB section `number`, each
+    /// with the volume ranges that its damage affects.
     async fn damage_in_section(
         self,
         volume: &VolumeInfo,

@@ -14,7 +14,7 @@ pub enum ErrorKind {
     Failed,
     /// The request is invalid.
     Usage,
-    /// The series or backup does not exist.
+    /// The backup, or the series (all backups of one volume), does not exist.
     NotFound,
     /// The name is already in use, or the location for a new store is not empty.
     Exists,
@@ -24,17 +24,19 @@ pub enum ErrorKind {
     Refused,
     /// The location holds no store, or a different store than expected (BK9).
     StoreMissing,
-    /// The series' log in the store lacks a run that is known to have been confirmed, so the store has lost data (BK9).
+    /// The store has lost data: it lacks a change to the volume's backups that is known to have been committed (BK9).
     StoreBehind,
     /// None of the available key-encryption keys opens the store.
     WrongKek,
     /// The data was written by a newer version of Cairn, in a format that this version cannot read.
     NewerFormat,
-    /// The backup series now belongs to another volume (BK14).
+    /// The backup series (the backup history of one volume) has been taken over by another volume, which alone may add
+    /// backups to it (BK14).
     TakenOver,
-    /// A run with a higher id has started on the same series and supersedes this one (BK2).
+    /// Another job has since started to change the same volume's backups, and supersedes this job (BK2).
     Superseded,
-    /// An object is missing, modified, truncated or swapped, or a backup has lost blocks.
+    /// An object is missing, modified, truncated or swapped, or a backup lacks blocks that the cluster could not read
+    /// when it was made.
     Damaged,
     /// The store rejected the credentials.
     Denied,

@@ -49,7 +49,7 @@ impl<'a> Lister<'a> {
     }
 }
 
-/// Accessor for the objects of one backup series in a store.
+/// Accessor for the objects of one backup series (all backups of one volume) in a store.
 #[derive(Clone, Copy)]
 pub(crate) struct SeriesFolder<'a> {
     pub(crate) store: &'a Store,
@@ -84,8 +84,8 @@ impl SeriesFolder<'_> {
         self.get_named(id.name(self.series), range).await
     }
 
-    /// Reads an object from `start` to its expected `length`, plus one byte, so that an object that has grown fails the
-    /// trailer check.
+    /// Reads an object from byte `start` to its expected `length`, plus one byte, so that an object that is longer than
+    /// expected is detected when its trailer is checked.
     pub(crate) async fn get_tail(self, id: ObjectId, start: u32, length: u32) -> Result<FormatResult<SealedBytes>> {
         self.get_range(id, start..length + 1).await
     }
@@ -111,7 +111,8 @@ impl SeriesFolder<'_> {
         }))
     }
 
-    /// Reads the manifest of `run`. Also returns the size of the manifest object in bytes.
+    /// Reads the manifest (top-level index) of the backup written by `run`. Also returns the size of the manifest
+    /// object in bytes.
     pub(crate) async fn manifest(self, run: RunId) -> Result<FormatResult<(Manifest, u32)>> {
         let object = self
             .get_range(run.object(Item::Manifest), 0..PART_BYTES_MAX as u32)
@@ -132,12 +133,14 @@ impl SeriesFolder<'_> {
     }
 }
 
-/// Cache of the pack indexes needed near the current position in a volume.
+/// Cache of the indexes of packs (the objects that hold block data). A job that walks through a volume keeps only those
+/// needed near its current position.
 #[derive(Default)]
 pub(crate) struct Indexes(BTreeMap<ObjectId, FormatResult<PackIndex>>);
 
 impl Indexes {
-    /// Fetches the indexes of `packs`, and evicts those of other packs that end before `chunk`.
+    /// Fetches the indexes of `packs` (data objects) into the cache. Evicts the indexes of other packs whose blocks all
+    /// lie before `chunk`, or of all other packs if the cache is over its limit.
     pub(crate) async fn load(&mut self, folder: SeriesFolder<'_>, chunk: u32, mut packs: Vec<Pack>) -> Result<()> {
         let has_room = self.0.len() <= INDEXES_KEPT_MAX;
         self.0.retain(|id, index| {

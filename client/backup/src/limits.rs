@@ -4,50 +4,53 @@ use std::time::Duration;
 
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, VOLUME_BYTES_MAX};
 
-/// Newest backup format version that this build reads and writes. A format's number is the feature level that
-/// introduced it.
+/// Newest backup format version that this build reads and writes. A format's number equals the cluster feature level
+/// (compatibility version) that introduced it.
 pub const FORMAT: u32 = 2;
 /// The original format version, still used for all object kinds that no later format has changed.
 pub const FIRST_FORMAT: u32 = 1;
-/// Maximum number of blocks in a frame, the unit of compression within a pack.
+/// Maximum number of blocks in a frame, the unit of compression within a backup's data objects.
 pub const FRAME_BLOCKS_MAX: usize = 32;
 /// Maximum size in bytes of a pack, the object that holds block data.
 pub const PACK_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of blocks in a pack. Bounds the size of the hash list when the data compresses well.
+/// Maximum number of blocks in a pack, the object that holds block data. Bounds the size of the pack's list of block
+/// hashes when the data compresses well.
 pub const PACK_BLOCKS_MAX: usize = 16_384;
 /// Number of chunks in a section, the part of a volume that one block map covers.
 pub const SECTION_CHUNKS: u32 = 1024;
 /// Size in bytes of a section, the part of a volume that one block map covers: 64 GiB.
 pub const SECTION_BYTES: u64 = SECTION_CHUNKS as u64 * CHUNK_BYTES;
-/// Number of sections in a volume of the maximum size.
+/// Number of 64 GiB sections in a volume of the maximum size.
 pub const SECTIONS_MAX: usize = (VOLUME_BYTES_MAX / SECTION_BYTES) as usize;
-/// Number of packs that one chunk's blocks may be spread over before a backup consolidates them, by uploading the
-/// blocks of half of those packs again.
+/// Number of packs (data objects) that one chunk's blocks may be spread over before a backup consolidates them, by
+/// uploading the chunk's blocks in half of those packs again.
 pub const CHUNK_PACKS_RENEWED_AT: usize = 256;
-/// Maximum number of packs that one section's block map may reference.
+/// Maximum number of packs (data objects) that the block map of one 64 GiB section of a volume may reference.
 pub const SECTION_PACKS_MAX: usize = 300_000;
-/// Maximum uncompressed size in bytes of one part of an object.
+/// Maximum uncompressed size in bytes of one part (separately compressed and encrypted piece) of a stored object.
 pub const PART_BYTES_MAX: usize = 16 << 20;
-/// Maximum size in bytes of any object. Only the map of a very fragmented section can be larger than a pack.
+/// Maximum size in bytes of any stored object. Only the block map of a very fragmented volume region can exceed
+/// `PACK_BYTES_MAX`, the limit for data objects.
 pub const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Maximum size in bytes of the `cairn-store` marker object, and of a key object.
 pub const SMALL_OBJECT_BYTES_MAX: u64 = 16 << 10;
-/// Highest run number. Object names encode it with ten digits.
+/// Highest sequence number of a run (one change to a volume's backups). Object names encode it with ten digits.
 pub const RUN_NUMBER_MAX: u64 = 9_999_999_999;
-/// Maximum number of backups in one series.
+/// Maximum number of backups of one volume in a store.
 pub const BACKUPS_MAX: usize = 1000;
 /// Maximum size in bytes of a name or a setting stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum number of volume settings stored in a backup.
 pub const SETTINGS_MAX: usize = 256;
-/// Maximum number of damaged objects listed in a report or a catalog. If the list is full, the next backup reuses no
-/// existing objects.
+/// Maximum number of damaged objects listed in a report or a backup catalog. A full list may be incomplete, so the next
+/// backup then reuses no existing objects.
 pub const DAMAGED_OBJECTS_MAX: usize = 1024;
-/// Maximum number of byte ranges listed in a report.
+/// Maximum number of damaged or differing byte ranges listed individually in a job's report.
 pub const RANGES_MAX: usize = 64;
 /// Maximum number of names or ranges shown in one error message.
 pub const SHOWN_MAX: usize = 8;
-/// Maximum number of a series' newest log entries that one sweep (garbage collection) examines.
+/// Maximum number of entries kept in memory when the change log of a volume's backups is listed. Garbage collection
+/// examines only this many of the newest.
 pub const LOG_ENTRIES_MAX: usize = 200_000;
 
 /// Maximum number of requests that a job has in flight to the object store, in each direction.
@@ -60,17 +63,20 @@ pub const WINDOW_BYTES: u64 = 48 << 20;
 pub const READ_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size in bytes of the snapshot range covered by one query for extents.
 pub const EXTENTS_BYTES_MAX: u64 = 4 << 30;
-/// Number of consecutive changed blocks at which a backup suspects a discard, and queries their allocation status
-/// before reading them.
+/// Length in blocks of a changed range at which a backup suspects that the guest has discarded it. The backup then
+/// queries which blocks are allocated, to avoid reading zeroes.
 pub const LONG_CHANGE_BLOCKS: usize = 256;
-/// Maximum number of pack indexes that a job keeps cached although its current chunk does not need them.
+/// Maximum number of indexes of packs (data objects) that a job keeps cached for later chunks, although the chunk it is
+/// processing does not need them.
 pub const INDEXES_KEPT_MAX: usize = 300;
 
 /// Default interval at which a long backup saves its progress, so that it can be resumed (BK7).
 pub const COMMIT_INTERVAL: Duration = Duration::from_secs(300);
-/// Default grace period: the sweep keeps every object that a catalog has referenced within this time (BK10).
+/// Default grace period: garbage collection keeps every object that a listed backup has referenced within this time
+/// (BK10).
 pub const GRACE: Duration = Duration::from_secs(3 * 86_400);
-/// Age at which a run that has written no catalog counts as abandoned, so that the sweep supersedes it.
+/// Age at which a started but uncommitted change to a volume's backups counts as abandoned. Such a change blocks
+/// garbage collection, which then supersedes it with an empty change.
 pub const RUN_ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 const _: () = assert!(SECTION_CHUNKS as usize * (CHUNK_PACKS_RENEWED_AT + 8) <= SECTION_PACKS_MAX);

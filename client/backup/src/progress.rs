@@ -5,14 +5,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The stage that a job is currently in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Phase {
-    /// The job is reading the series' log to find its latest catalog.
+    /// The job is reading the store to find the current list of the volume's backups.
     #[default]
     Starting,
     /// The backup is uploading blocks.
     Copying,
     /// The job is reading the entire volume to find the blocks that differ from a backup.
     Comparing,
-    /// The backup is writing its manifest and catalog.
+    /// The backup is writing its final metadata: its manifest (top-level index) and the catalog that lists it.
     Committing,
     /// The restore is writing to the volume.
     Restoring,

@@ -1,5 +1,5 @@
-//! Computes the set of objects that given backups need. The sweep keeps these objects, `verify` reads them, and
-//! retention locks protect them.
+//! Computes the set of objects that given backups need. Garbage collection keeps these objects, `verify` reads them,
+//! and retention locks protect them.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,14 @@ use crate::{Error, ErrorKind, Result, RunId, Series, Store};
 #[derive(Default)]
 pub(crate) struct ReachableSet {
     lengths: BTreeMap<RunId, BTreeMap<Item, u32>>,
-    /// Objects found to be damaged. If a manifest or a map is among them, the set of needed objects may be incomplete.
+    /// Objects found to be damaged. If a manifest or a block map is among them, the objects that it references are
+    /// unknown, so the set of needed objects may be incomplete.
     pub(crate) damaged: BTreeMap<ObjectId, FormatError>,
 }
 
 impl ReachableSet {
-    /// Adds the manifests of `runs` and every object that they reference. Reads each manifest and each map index once.
+    /// Adds all objects needed by the backups that `runs` identifies: each backup's manifest (top-level index) and
+    /// every object that it references, directly or indirectly. Reads each manifest and each block map's index once.
     pub(crate) async fn add(&mut self, folder: SeriesFolder<'_>, mut runs: Vec<RunId>) -> Result<()> {
         runs.retain(|run| !self.contains(run.object(Item::Manifest)));
         let mut manifests = Window::new(STORE_REQUESTS_MAX);
@@ -88,7 +90,8 @@ impl ReachableSet {
         self.lengths.get_mut(&id.run)?.remove(&id.item)
     }
 
-    /// Removes and returns an object of the newest run, with its length.
+    /// Removes and returns an object from the set, with its length in bytes. Objects written by newer backups come
+    /// first.
     pub(crate) fn pop(&mut self) -> Option<(ObjectId, u32)> {
         loop {
             let mut run = self.lengths.last_entry()?;
@@ -115,8 +118,8 @@ impl ReachableSet {
 }
 
 impl Store {
-    /// Extends the retention lock on every object needed to restore from the series' latest catalog (BK15). Returns the
-    /// number of objects locked.
+    /// Extends the retention lock (protection against deletion) on every object needed to restore the current backups
+    /// of `series` (BK15). Returns the number of objects locked.
     ///
     /// # Errors
     /// [`ErrorKind::Damaged`] if an object is missing or unreadable. All other objects that could be found are still

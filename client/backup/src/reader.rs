@@ -1,5 +1,5 @@
-//! Reads one backup, either pack by pack for a restore or by byte range. Missing data is never silently returned as
-//! zeroes.
+//! Reads one backup, either one pack (data object) at a time for a restore, or by byte range. Missing data is never
+//! silently returned as zeroes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,7 +29,7 @@ const CHECKED: &str = "the map was checked when it was loaded";
 pub struct Reader {
     store: Store,
     manifest: Manifest,
-    /// Number of the section whose block map is loaded in `map`.
+    /// Number of the 64 GiB section of the volume whose block map is loaded in `map`, if any.
     section: Option<u32>,
     map: Map,
     indexes: Indexes,
@@ -82,11 +82,11 @@ impl Reader {
         &self.gaps.zeroed
     }
 
-    /// Writes all of the backup's data to `sink`. Each pack is fetched once, in full.
+    /// Writes all of the backup's data to `sink`. Each pack (data object) is fetched once, in full.
     ///
     /// # Errors
-    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup has lost blocks, the restore
-    /// fails before anything is written.
+    /// [`ErrorKind::Damaged`], naming the object and the affected ranges. If the backup has lost blocks (unreadable
+    /// when it was made), the restore fails before anything is written.
     pub async fn restore(&mut self, sink: &dyn Sink, progress: &Progress) -> Result<RestoreOutcome> {
         progress.enter(Phase::Restoring, 0, self.manifest.data_bytes());
         let mut sections = Vec::from_iter(self.manifest.sections.clone());
@@ -152,8 +152,9 @@ impl Reader {
         Ok(written)
     }
 
-    /// Lists the ranges that hold data or lost blocks, from `offset` to the end of the next chunk that has any, but not
-    /// past the current section.
+    /// Lists the backup's byte ranges that are not known to be zero: those with data, and those that were unreadable at
+    /// backup time. The result extends from `offset` to the end of the next chunk that has such ranges, but not past
+    /// the current 64 GiB section.
     pub async fn extents(&mut self, offset: u64) -> Result<Extents> {
         let size = self.volume().size_bytes;
         let section = (offset / SECTION_BYTES) as u32;
@@ -179,8 +180,8 @@ impl Reader {
         })
     }
 
-    /// Reads a range of at most 64 MiB, with one store request per pack and chunk. Bytes past the end of the volume
-    /// read as zeroes.
+    /// Reads a byte range of at most 64 MiB from the backup. For each chunk, sends one store request to each pack (data
+    /// object) involved. Bytes past the end of the volume read as zeroes.
     pub async fn read(&mut self, range: Range<u64>) -> Result<Bytes> {
         assert!(
             range.start <= range.end && range.end - range.start <= CHUNK_BYTES,
@@ -194,7 +195,8 @@ impl Reader {
         Ok(Bytes::from(data).slice((range.start % BLOCK) as usize..(range.end - blocks.start * BLOCK) as usize))
     }
 
-    /// Copies those of `blocks` that lie in `chunk` into `data`, which starts at the first of `blocks`.
+    /// Reads from the backup the part of the block range `blocks` that lies in `chunk`, into `data`. The start of
+    /// `data` corresponds to `blocks.start`.
     async fn read_chunk(&mut self, chunk: u32, blocks: Range<u64>, data: &mut [u8]) -> Result<()> {
         self.load(chunk / SECTION_CHUNKS).await?;
         let folder = self.store.folder(self.gaps.series);
@@ -319,7 +321,7 @@ struct GapHandler {
     backup: String,
     skip_damaged: bool,
     zeroed: Ranges,
-    /// Sections that are treated as all zeroes because their maps are damaged.
+    /// Numbers of the volume's 64 GiB sections that are treated as all zeroes because their block maps are damaged.
     maps: Vec<u32>,
 }
 
@@ -355,8 +357,8 @@ impl GapHandler {
     }
 }
 
-/// Iterator over the intact frames of a pack. Only frames with ascending block numbers are yielded, so no block is
-/// counted twice.
+/// Iterator over the intact frames (compressed groups of blocks) of a pack object. Frames whose block numbers do not
+/// ascend are skipped, so no block is counted twice.
 struct Frames {
     pack: FormatResult<SealedBytes>,
     offsets: std::vec::IntoIter<u32>,
@@ -374,7 +376,8 @@ impl Frames {
         }
     }
 
-    /// Returns the damage that explains why expected blocks were missing from the frames.
+    /// Returns the error to report when the pack (data object) has not yielded all expected blocks: the first damage
+    /// encountered, or else a generic format error.
     fn error(&self) -> FormatError {
         self.error.unwrap_or(invalid("blocks"))
     }
@@ -396,8 +399,9 @@ impl Iterator for Frames {
     }
 }
 
-/// Returns the byte range within `pack`, and the offsets, of the frames that span the first to the last of `blocks`.
-/// Returns `None` if the pack's index is damaged or does not cover them.
+/// Locates `blocks` in the data object `pack`, for a ranged read. Returns the byte range, and the offsets, of the
+/// frames (compressed groups of blocks) from the first to the last of `blocks`. Returns `None` if the pack's index is
+/// damaged or does not cover them.
 fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<u32>, Vec<u32>)> {
     let frames = &indexes.of(pack).ok()?.frames;
     let behind = |block: &u64| frames.partition_point(|(first, _)| first <= block);
@@ -411,8 +415,9 @@ fn frames_with(indexes: &Indexes, pack: &Pack, blocks: &[u64]) -> Option<(Range<
     (!bytes.is_empty()).then(|| (bytes, frames[start..end].iter().map(|(_, offset)| *offset).collect()))
 }
 
-/// Returns the blocks of `frame` that `page` still assigns to this pack (`location`), as pairs of volume offset and data.
-/// Adjacent blocks are merged.
+/// Returns the blocks of `frame` that the backup still uses, as pairs of volume offset and data, with adjacent blocks
+/// merged. A block is in use if `page`, the chunk's table of block locations, assigns it to `place`, the pack that
+/// `frame` came from.
 fn live_data(frame: Frame, page: &Page, place: BlockLocation, size: u64) -> Vec<(u64, Bytes)> {
     let data = Bytes::from(frame.data);
     let mut live = Vec::from_iter(frame.blocks.into_iter().enumerate());
@@ -428,7 +433,8 @@ fn live_data(frame: Frame, page: &Page, place: BlockLocation, size: u64) -> Vec<
     joined.collect()
 }
 
-/// Returns the byte ranges that `map` assigns to `location`, excluding the blocks in `found`.
+/// Returns the volume byte ranges that the block map `map` assigns to the location `place`, excluding the blocks in
+/// `found`.
 fn ranges_of(map: &Map, size: u64, place: BlockLocation, found: &[u64]) -> Ranges {
     let mut ranges = Ranges::default();
     let visited = map.visit(size, |bytes, at| {

@@ -1,7 +1,8 @@
-//! The log of a backup series, and the run protocol, which is the only way to change a series (BK1 to BK4).
+//! The log of a backup series (all backups of one volume in a store), and the protocol of a run, which is the only way
+//! to change a series (BK1 to BK4).
 //!
-//! A run writes a `begin` marker, builds on the latest catalog, writes its own catalog, and succeeds only if no run
-//! with a higher id has begun in the meantime. No lock is needed.
+//! A run writes a `begin` marker, builds on the latest catalog (list of backups), writes its own catalog, and succeeds
+//! only if no run with a higher id has begun in the meantime. No lock is needed.
 
 use std::collections::VecDeque;
 
@@ -15,7 +16,8 @@ use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
 use crate::store::{random, unsuitable_store};
 use crate::{Catalog, Error, ErrorKind, Result, RunId};
 
-/// One object in a series' log: the `begin` marker or the catalog of a run.
+/// One object in the change log of a volume's backups. Each change, called a run, writes two: a `begin` marker when it
+/// starts, and a catalog (the new list of backups) when it commits.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) run: RunId,
@@ -23,12 +25,12 @@ pub(crate) struct Entry {
     pub(crate) stamp_unix_ms: u64,
 }
 
-/// The result of listing a series' log.
+/// A listing of the change log of one volume's backups in the store.
 #[derive(Default)]
 pub(crate) struct Log {
-    /// Log entries in ascending run order.
+    /// Log entries in ascending order of their `RunId`.
     pub(crate) entries: VecDeque<Entry>,
-    /// The highest run that has written a catalog.
+    /// Id of the newest committed change, that is, the highest one that has written a catalog (list of backups).
     pub(crate) latest_catalog: Option<RunId>,
 }
 
@@ -38,11 +40,13 @@ impl Log {
     }
 }
 
-/// Callback that checks whether a run may build on the given parent catalog. The first run of a series has no parent.
+/// Callback that checks whether a change to a volume's backups may build on the given catalog (the current list of
+/// backups). The argument is `None` if there is no catalog yet.
 pub(crate) type ParentCheck<'a> = &'a (dyn Fn(Option<&Catalog>) -> Result<()> + Sync);
 
 impl SeriesFolder<'_> {
-    /// Lists the series' log, starting at the catalog of run `from`, or at the beginning for `None`.
+    /// Lists the change log of the volume's backups, starting at the catalog written by the change `from`, or at the
+    /// beginning for `None`.
     pub(crate) async fn log(self, from: Option<RunId>) -> Result<Log> {
         let prefix = format!("{}/log/", self.series);
         let mut log = Log::default();
@@ -75,8 +79,8 @@ impl SeriesFolder<'_> {
         Ok(log)
     }
 
-    /// Reads the latest catalog in `log`, if any. Fails if the log does not reach the run `confirmed`, which means that
-    /// the store has lost data (BK9).
+    /// Reads the latest catalog (list of backups) in `log`, if any. Fails if it is older than `confirmed`, a change
+    /// known to have been committed, because the store has then lost data (BK9).
     pub(crate) async fn latest_catalog(self, log: &Log, confirmed: Option<RunId>) -> Result<Option<Catalog>> {
         if log.latest_catalog.is_none() {
             self.store.check().await?;
@@ -104,7 +108,9 @@ impl SeriesFolder<'_> {
         }
     }
 
-    /// Starts a run with an id above `confirmed`. Returns its initial catalog, a copy of the parent's (BK4).
+    /// Starts a run (one change to the volume's backups), with an id above all ids in the log and above `confirmed`,
+    /// the last change known to be committed. Returns a copy of the latest catalog (list of backups) for the caller to
+    /// edit and commit (BK4).
     pub(crate) async fn begin(
         self,
         confirmed: Option<RunId>,
@@ -142,8 +148,9 @@ impl SeriesFolder<'_> {
         })
     }
 
-    /// Finishes a run by writing its catalog. Every object that the catalog references must already be in the store
-    /// (BK1). Success means that the run is confirmed: no higher run has begun (BK2).
+    /// Commits a change to the volume's backups by writing `catalog`, the new list of backups. Every object that it
+    /// references must already be in the store (BK1). Succeeds only if no change with a higher id has begun in the
+    /// meantime (BK2).
     pub(crate) async fn commit(self, catalog: &mut Catalog) -> Result<()> {
         catalog.prune_stale_records();
         let name = catalog.run.catalog_name(self.series);

@@ -15,12 +15,14 @@ use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, S
 /// Reserved backup name that selects the backup with the newest snapshot.
 const LATEST: &str = "latest";
 
-/// Identifies a backup series, together with its last confirmed run as known to the cluster's metadata.
+/// Identifies a backup series (all backups of one volume in a store), together with the last change to it that the
+/// cluster's metadata knows to be committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Series {
-    /// Id of the backup series.
+    /// Id of the backup series (all backups of one volume in a store).
     pub id: SeriesId,
-    /// A run that is known to have been confirmed. If the store's log ends before it, the store has lost data (BK9).
+    /// Id of a change to the volume's backups that is known to have been committed. If the store's change log ends
+    /// before it, the store has lost data (BK9).
     pub confirmed: Option<RunId>,
 }
 
@@ -41,7 +43,7 @@ pub struct Retention {
 }
 
 impl Store {
-    /// Lists the ids of all backup series in the store, sorted.
+    /// Lists the ids of all backup series (one per backed-up volume) in the store, sorted.
     pub async fn series(&self) -> Result<Vec<SeriesId>> {
         let folders = self.objects.folders().await?;
         let mut all: Vec<SeriesId> = folders.iter().filter_map(|folder| folder.parse().ok()).collect();
@@ -52,15 +54,16 @@ impl Store {
         Ok(all)
     }
 
-    /// Reads the latest catalog of a series. Returns `None` if no run has written one yet.
+    /// Reads the latest catalog (list of backups) of the volume that `series` identifies. Returns `None` if none has
+    /// been written yet.
     pub async fn catalog(&self, series: Series) -> Result<Option<Catalog>> {
         let folder = self.folder(series.id);
         let confirmed = series.confirmed.filter(|_| self.as_of_unix_ms.is_none());
         folder.latest_catalog(&folder.log(confirmed).await?, confirmed).await
     }
 
-    /// Reads the latest catalog of every series. Also returns an error for each catalog that is damaged or has a newer
-    /// format.
+    /// Reads the latest catalog (list of backups) of every volume backed up in the store. Also returns an error for
+    /// each catalog that is damaged or has a newer format.
     pub async fn catalogs(&self) -> Result<(Vec<Catalog>, Vec<Error>)> {
         let mut all = self.series().await?.into_iter();
         let mut gets = Window::new(STORE_REQUESTS_MAX);
@@ -83,8 +86,8 @@ impl Store {
         }
     }
 
-    /// Removes the backups `names` from the catalog; a later sweep frees their space. The unfinished backup is also
-    /// removed if `names` is empty or no backup remains.
+    /// Removes the backups `names` from the catalog (list of backups) of `series`; a later garbage collection frees
+    /// their space. Any unfinished backup is also removed if `names` is empty or no backup remains.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if one of the backups does not exist. Nothing is deleted in that case.
@@ -103,9 +106,10 @@ impl Store {
         .await
     }
 
-    /// Makes the volume `owner` the owner of a series. `base` pairs a backup with the id of a bookmark of that volume
-    /// that has exactly the same content, so that the next backup can be incremental. Without it, the next backup
-    /// compares the entire volume.
+    /// Transfers the backup history `series` to the volume `owner`, such as a restored copy, which alone may add
+    /// backups from then on. `base` pairs an existing backup with the id of a bookmark (change-tracking point) of
+    /// `owner` that has exactly the same content, so that the next backup can be incremental. Without it, the next
+    /// backup compares the entire volume.
     pub async fn take_over(&self, series: Series, owner: &Owner, base: Option<(&Backup, Uuid)>) -> Result<Catalog> {
         check_texts(owner.tenant.iter().chain([&owner.name]))?;
         let adopted = base.map(|(backup, bookmark)| Adoption {
@@ -126,7 +130,8 @@ impl Store {
         .await
     }
 
-    /// Performs a run that only applies `edit` to the catalog and uploads no data.
+    /// Applies `edit` to the latest catalog (list of backups) of `series`, and commits the result as a new catalog.
+    /// Uploads no block data.
     pub(crate) async fn change(
         &self,
         series: Series,
@@ -166,7 +171,8 @@ impl Catalog {
         })
     }
 
-    /// Returns the run ids of all manifests that the catalog references, including that of the unfinished backup.
+    /// Returns the ids that locate the manifest (top-level index) of each backup in the catalog, including the
+    /// unfinished backup.
     pub(crate) fn manifests(&self) -> Vec<RunId> {
         let complete = self.backups.iter().map(|backup| backup.run);
         complete
@@ -217,7 +223,8 @@ impl Catalog {
         own.iter().map(|backup| backup.label.name.clone()).collect()
     }
 
-    /// Removes damage and take-over records that concern only backups that no longer exist.
+    /// Removes the catalog's records of damaged objects (`damaged`) and of a change of owner (`adopted`) if they
+    /// concern only backups that no longer exist.
     pub(crate) fn prune_stale_records(&mut self) {
         let runs = self.manifests();
         self.adopted = self.adopted.filter(|adopted| runs.contains(&adopted.run));
@@ -229,8 +236,8 @@ impl Catalog {
     }
 }
 
-/// Finds the series whose id or volume name is `name`. A series without backups is chosen only if no other series has
-/// that name.
+/// Finds in `all` the catalog of the backup series (one volume's backups) whose id or volume name is `name`. A series
+/// without backups is chosen only if no other series has that name.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if none matches; [`ErrorKind::Usage`] if several series have the name.
@@ -257,8 +264,8 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
     }
 }
 
-/// Returns the id of the newest consistency group of `schedule` for which every volume has a backup without lost or
-/// damaged blocks.
+/// Returns the id of the newest consistency group (set of simultaneous snapshots) backed up by `schedule` for which
+/// every volume has a backup without lost or damaged blocks.
 pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
     let mut counts = BTreeMap::<Uuid, u32>::new();
     let mut newest = None;

@@ -32,7 +32,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Returns the first offset at or after `offset` that lies in one of the scanned extents.
+    /// Returns the first byte offset at or after `offset` that lies in one of the snapshot's changed extents (or
+    /// allocated extents, if `since` is `None`). Returns `None` if no extent remains.
     pub(crate) async fn first_from(&mut self, offset: u64) -> Result<Option<u64>> {
         self.skip_to(offset);
         while self.ranges.is_empty() && !self.unqueried.is_empty() {
@@ -41,7 +42,8 @@ impl<'a> Scan<'a> {
         Ok(self.ranges.front().map(|range| range.start.max(offset)))
     }
 
-    /// Returns the scanned extents within `chunk`, as block ranges relative to the chunk.
+    /// Returns the snapshot's changed extents (or allocated extents, if `since` is `None`) within `chunk`, as block
+    /// ranges relative to the chunk.
     pub(crate) async fn blocks(&mut self, chunk: u32) -> Result<Vec<Range<u32>>> {
         let Range { start, end } = byte_range(chunk, &(0..BLOCKS_PER_CHUNK), self.unqueried.end);
         self.skip_to(start);
@@ -83,7 +85,8 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// A range of blocks in a chunk that all have the same backup location, changed state and allocation state.
+/// A range of blocks in a chunk that a backup can treat alike: all have the same location in the older backup, all or
+/// none have changed since then, and all or none are allocated.
 pub(crate) struct Piece {
     pub(crate) blocks: Range<u32>,
     pub(crate) location: BlockLocation,
@@ -91,8 +94,8 @@ pub(crate) struct Piece {
     pub(crate) is_allocated: bool,
 }
 
-/// Splits a chunk at every extent boundary of `page`, `changed` and `allocated`. A list that is `None` is taken to
-/// cover all blocks.
+/// Splits a chunk into uniform ranges, at every extent boundary of `page` (the blocks' locations in a backup),
+/// `changed` and `allocated`. A list that is `None` is taken to cover all blocks.
 pub(crate) fn pieces(page: &Page, changed: Option<&[Range<u32>]>, allocated: Option<&[Range<u32>]>) -> Vec<Piece> {
     let look_up = |list: Option<&[Range<u32>]>, block: u32| match list
         .and_then(|list| list.get(list.partition_point(|range| range.end <= block)))

@@ -38,8 +38,8 @@ pub struct Store {
 pub struct OpenOptions {
     /// If set, opening fails unless the store has this id (BK9).
     pub id: Option<Uuid>,
-    /// If set, opens the store read-only as it was at this time, in Unix milliseconds by the store's own clock (BK10,
-    /// BK15).
+    /// If set, opens the store read-only as it was at this time, in Unix milliseconds by the store's own clock. Used to
+    /// restore backups that have since been deleted or overwritten (BK10, BK15).
     pub as_of_unix_ms: Option<u64>,
 }
 
@@ -48,9 +48,10 @@ pub struct OpenOptions {
 pub struct Tuning {
     /// Interval at which a long backup saves its progress, so that it can be resumed.
     pub commit_interval: Duration,
-    /// Maximum number of blocks in one pack.
+    /// Maximum number of blocks in one pack, the object that holds block data.
     pub pack_blocks: usize,
-    /// Target size of a planning batch: a backup plans entire chunks until this many blocks are to be read.
+    /// Target size in blocks of one batch of snapshot reads: a backup adds entire chunks to a batch until it has this
+    /// many blocks to read.
     pub batch_blocks: usize,
     /// Bug to inject deliberately, so that tests can prove that they detect it.
     pub injected_bug: Planted,
@@ -130,8 +131,9 @@ impl Store {
         self.id
     }
 
-    /// Makes runs write the backup format of a cluster at feature level `level`, unless their series already uses a
-    /// newer one. Without this call, each series keeps its current format.
+    /// Makes jobs write the backup format that belongs to the cluster feature level (compatibility version) `level`,
+    /// unless a volume's backups already use a newer format. Without this call, each volume's backups keep their
+    /// current format.
     pub fn at_level(self, level: Level) -> Store {
         Store {
             level: Level(level.0.min(FORMAT)).max(Level::FIRST),
@@ -152,8 +154,8 @@ impl Store {
         Store { tuning, ..self }
     }
 
-    /// Wraps the store key under the key-encryption key named `kek`, then deletes all other wrapped copies. Returns the
-    /// key names of the deleted copies.
+    /// Encrypts the store's master key under the key-encryption key named `kek`, then deletes all other encrypted
+    /// copies of the master key. Returns the names of the key-encryption keys of the deleted copies.
     pub async fn rekey(&self, keys: &dyn Keys, kek: &str) -> Result<Vec<String>> {
         self.check_writable()?;
         self.check().await?;
@@ -217,8 +219,8 @@ impl Store {
         self.end_probe(&name).await
     }
 
-    /// Finds the probe object `name` in a listing and returns its timestamp. Deletes it, along with a few abandoned
-    /// probes.
+    /// Finds the temporary probe object `name` in a listing, and returns the timestamp that the store gave it. Deletes
+    /// it, along with a few probe objects left by dead processes.
     async fn end_probe(&self, name: &str) -> Result<u64> {
         let mut listing = Lister::new(&*self.objects, PROBES, None);
         let mut now = None;
@@ -290,7 +292,8 @@ fn is_probe(name: &str) -> bool {
     name.strip_prefix(PROBES).is_some_and(is_random)
 }
 
-/// Checks that the location is empty, ignoring key and probe objects left by an interrupted `init`.
+/// Checks that the location for a new store is empty, ignoring key objects and temporary test objects left by an
+/// interrupted `init`.
 async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
     let mut listing = Lister::new(objects, "", None);
     let mut found = Vec::new();

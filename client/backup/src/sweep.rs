@@ -1,5 +1,5 @@
-//! The sweep, which is the garbage collection of a backup series. It deletes objects that no backup needs (BK8 to
-//! BK10), and checks that the needed ones exist with the right length (BK12).
+//! The sweep, which is the garbage collection of a backup series (one volume's backups in a store). It deletes objects
+//! that no backup needs (BK8 to BK10), and checks that the needed ones exist with the right length (BK12).
 
 use std::time::Duration;
 
@@ -14,24 +14,24 @@ use crate::run::{Entry, Log};
 use crate::window::Window;
 use crate::{Damage, Result, RunId, Series, Store};
 
-/// Result of sweeping (garbage-collecting) one backup series.
+/// Result of sweeping (garbage-collecting) the backups of one volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SweepReport {
-    /// If set, the reason why the sweep could not safely delete anything.
+    /// If set, the reason why garbage collection could not safely delete anything.
     pub skipped: Option<String>,
-    /// Number of objects deleted, including log entries.
+    /// Number of objects that garbage collection deleted, including entries of the backups' change log.
     pub deleted_objects: u64,
-    /// Total size in bytes of the deleted packs, maps and manifests.
+    /// Total size in bytes of the deleted backup objects: block data (packs), block maps and manifests.
     pub deleted_bytes: u64,
-    /// Total size in bytes of the remaining packs, maps and manifests.
+    /// Total size in bytes of the remaining backup objects: block data (packs), block maps and manifests.
     pub kept_bytes: u64,
     /// Objects needed by listed backups that are missing or damaged. Pass them to [`Store::record_damage`].
     pub damage: Vec<Damage>,
 }
 
 impl Store {
-    /// Deletes the objects of a series that no catalog has referenced within the last `grace`. Safe to run concurrently
-    /// with any other job.
+    /// Garbage-collects the backups of one volume: deletes the objects of `series` that no listed backup has referenced
+    /// within the last `grace` period. Safe to run concurrently with any other job.
     pub async fn sweep(&self, series: Series, grace: Duration) -> Result<SweepReport> {
         self.check_writable()?;
         let folder = self.folder(series.id);
@@ -101,15 +101,17 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Returns a message if a manifest or map was unreadable, so that the set of needed objects is incomplete (BK9).
+    /// Returns an error message if a backup's manifest or block map was unreadable. The set of needed objects is then
+    /// incomplete, so nothing may be deleted (BK9).
     fn unreadable(&self) -> Option<String> {
         let (id, error) = self.reachable.damaged.first_key_value()?;
         let reason = format!("can't read {}: {error}", id.name(self.folder.series));
         (!self.folder.store.has_bug(Planted::SweepFailsOpen)).then_some(reason)
     }
 
-    /// Marks as needed everything referenced by the catalogs from `floor` up to the latest. Returns a message if any of
-    /// it is unreadable.
+    /// Marks as needed every object referenced by a catalog (version of the backup list) that was current during the
+    /// grace period. `floor` identifies the oldest such catalog. Returns an error message if a catalog, manifest or
+    /// block map is unreadable.
     async fn keep_older(&mut self, log: &Log, floor: RunId) -> Result<Option<String>> {
         for entry in &log.entries {
             if entry.is_catalog && entry.run >= floor && Some(entry.run) != log.latest_catalog {
@@ -127,8 +129,9 @@ impl Sweep<'_> {
         Ok(self.unreadable())
     }
 
-    /// Deletes the log entries and unneeded data objects of runs below `floor`. Afterwards `reachable` holds only the
-    /// objects that are missing from the store.
+    /// Deletes the log entries and unneeded data objects written before `floor`, the oldest catalog (version of the
+    /// backup list) that must be kept. `None` deletes nothing. Afterwards `reachable` holds only the needed objects
+    /// that are missing from the store.
     async fn delete_below(&mut self, log: &Log, floor: Option<RunId>) -> Result<()> {
         let SeriesFolder { store, series } = self.folder;
         // Delete log entries first, so that `--as-of` never finds a catalog whose data is gone.

@@ -52,8 +52,8 @@ pub trait ObjectStore: Send + Sync {
     /// Deletes an object. Succeeds if the object does not exist.
     async fn delete(&self, name: &str) -> Result<()>;
 
-    /// Returns a view of the store that shows the oldest version of each object, including deleted ones (BK15). Returns
-    /// `None` if the store keeps no versions.
+    /// Returns a view of the store that shows the oldest version of each object, including deleted ones, for recovery
+    /// after objects were overwritten or deleted (BK15). Returns `None` if the store keeps no versions.
     async fn oldest_versions(&self) -> Result<Option<Arc<dyn ObjectStore>>> {
         Ok(None)
     }
@@ -68,11 +68,12 @@ pub trait ObjectStore: Send + Sync {
 /// Provider of key-encryption keys (KEKs), looked up by name.
 #[async_trait]
 pub trait Keys: Send + Sync {
-    /// Returns the KEK `name` for wrapping a key, and the ticket from which a key command can derive it again. The
-    /// ticket is empty for a KEK stored in a file.
+    /// Returns the key-encryption key `name` for wrapping a key, along with a ticket: opaque text from which the
+    /// external key command can derive this key-encryption key again. The ticket is empty for a key stored in a file.
     async fn for_wrapping(&self, name: &str) -> Result<(Kek, String)>;
 
-    /// Returns the KEK identified by `name` and `ticket`, for unwrapping a key.
+    /// Returns the key-encryption key `name` for unwrapping a key. `ticket` is the opaque text that `for_wrapping`
+    /// returned when that key was wrapped.
     async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek>;
 }
 
@@ -131,7 +132,8 @@ pub struct Extents {
 /// A snapshot that a backup reads from.
 #[async_trait]
 pub trait Source: Send + Sync {
-    /// Returns whether this source can list its changes since the snapshot or bookmark with id `snapshot` (BK5).
+    /// Returns whether this source can list the blocks changed since the snapshot with id `snapshot`, as an incremental
+    /// backup requires (BK5). The id may also name a bookmark, the record kept of a deleted snapshot.
     async fn has_base(&self, snapshot: Uuid) -> Result<bool>;
 
     /// Lists the parts of `range` that have changed since the snapshot `since`, including discards (BK6). If `since` is

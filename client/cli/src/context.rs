@@ -74,11 +74,11 @@ pub(crate) fn credential_path(global: &Global, config: &Config) -> Option<PathBu
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedCredential {
     pub(crate) path: PathBuf,
-    /// The loaded credential. Its metadata server addresses are overridden by `--meta` or the configuration, if either
-    /// lists any.
+    /// The loaded credential. The metadata server addresses listed in its file are replaced by those from `--meta` or
+    /// the configuration, if either lists any.
     pub(crate) credential: Credential,
-    /// True if the metadata server addresses in `credential` come from the credential file, and not from `--meta`, the
-    /// configuration or the state directory.
+    /// True if the metadata server addresses in `credential` come from the credential file itself, and not from
+    /// `--meta`, the configuration or the address cache in the state directory.
     pub(crate) has_own_addresses: bool,
 }
 
@@ -122,8 +122,9 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
         .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` creates one."))
 }
 
-/// Creates a metadata client for an administration command. If `credential` contains the cluster key, the client
-/// authenticates with a self-issued operator certificate.
+/// Creates a metadata client for an administration command. If `credential` contains the cluster's root signing key, as
+/// a metadata server's does, the client uses that key to issue itself a certificate with the operator role and
+/// authenticates with that.
 pub(crate) fn client_of(credential: &Credential) -> MetaClient {
     MetaClient::of(credential.self_issued(Role::Operator).as_ref().unwrap_or(credential))
 }

@@ -17,7 +17,8 @@ const _: () = {
     assert!(last_attempt_ms > FIRST_REPORTS_MS);
     assert!(last_attempt_ms > MEMBER_SILENCE_MS);
 };
-/// Time that a command waits for a mover to read one page of a backup store's listing.
+/// Time that a command waits for a mover (the process that runs backup jobs) to read one page of the list of backups
+/// from a backup store.
 pub(crate) const STORE_DEADLINE: Duration = Duration::from_secs(120);
 /// Time that `cairn backup create` waits for the snapshots that the backup needs.
 pub(crate) const BACKUP_SNAPSHOT_BOUND: Duration = Duration::from_secs(120);
@@ -25,17 +26,18 @@ pub(crate) const BACKUP_SNAPSHOT_BOUND: Duration = Duration::from_secs(120);
 pub(crate) const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a command that watches a backup job keeps retrying while the metadata servers are unreachable.
 pub(crate) const JOB_WATCH_DEADLINE: Duration = Duration::from_secs(300);
-/// Time that a command waits for a mover before it prints why its backup job is waiting. Also limits the wait for the
-/// mover to detach a restored volume.
+/// Time that a backup job may wait without running before the command that watches it prints the reason. Also the
+/// maximum wait, after a restore job, for the process that ran the job to detach the restored volume.
 pub(crate) const JOB_QUIET_BOUND: Duration = Duration::from_secs(10);
 /// Timeout for an export's heartbeat report to the metadata leader. Short, so that the export finds a new leader before
 /// that leader marks it as down.
 pub(crate) const EXPORT_REPORT_DEADLINE: Duration = Duration::from_secs(2);
-/// Time that `cairn serve export --replace` waits for all volumes to be handed over to the new process. The systemd
-/// units' `TimeoutStartSec` is longer.
+/// Time that `cairn serve export --replace` waits for the old export process to hand all volumes over to the new one.
+/// The systemd units' `TimeoutStartSec` is longer, so that this timeout expires first.
 pub(crate) const REPLACE_BOUND: Duration = Duration::from_secs(300);
-/// systemd `WatchdogSec` value that a replacement export process assumes. systemd passes the real value only to a
-/// service's first process.
+/// Watchdog timeout (systemd's `WatchdogSec`) assumed by an export process that `cairn serve export --replace` starts
+/// to take over from the running one. A constant is needed because systemd passes the real value only to a service's
+/// first process.
 pub(crate) const REPLACE_WATCHDOG: Duration = Duration::from_secs(5);
 /// Time that `cairn support-bundle` waits for one server's diagnostics.
 pub(crate) const DIAGNOSTICS_DEADLINE: Duration = Duration::from_millis(2 * cairn_api::limits::DIAGNOSTICS_WAIT_MS);
@@ -45,10 +47,11 @@ pub(crate) const COLLECTED_AT_ONCE_MAX: usize = 32;
 pub(crate) const DIAGNOSTICS_UNPACKED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of bytes of recent log output that a server keeps in memory for support bundles.
 pub(crate) const RECENT_LOG_BYTES_MAX: usize = 256 << 10;
-/// Time that a command waits for the cluster's health to become known. Covers a leader election plus the 5 s that a new
-/// leader needs to collect reports.
+/// Time that a command waits for the cluster's health status to change from `Unknown`. Covers a metadata leader
+/// election plus the 5 s that a new leader needs to collect status reports from the other processes.
 pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
-/// Time that `cairn device locate` waits for the storage node to respond, which takes two heartbeats.
+/// Time that `cairn device locate` waits for the storage node to confirm that it has switched on the LED of the disk's
+/// slot. The request and its result travel with the node's heartbeats, so this takes two heartbeats.
 pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
 /// Polling interval of commands that wait for the cluster, such as `cairn status --check`, `cairn device locate` and
 /// `cairn setup`.
@@ -68,20 +71,22 @@ pub(crate) const DEV_METAS_MAX: u32 = 5;
 /// Time that a server process may take to shut down gracefully. `cairn dev` waits longer than this before it kills a
 /// process.
 pub(crate) const SHUTDOWN_BOUND: Duration = Duration::from_secs(8);
-/// Interval at which `cairn upgrade wait` retries reserving a host's restart.
+/// Interval at which `cairn upgrade wait` retries its request to the metadata leader for permission to restart a host
+/// during a rolling upgrade.
 pub(crate) const RESTART_POLL: Duration = Duration::from_millis(500);
 /// Listen backlog of the CSI plugin's Unix socket.
 pub(crate) const CSI_BACKLOG: u32 = 1024;
 /// Number of times per systemd watchdog period that a server checks that its threads are making progress.
 pub(crate) const WATCHDOG_LOOKS: u32 = 8;
-/// Time for which a host that is shutting down tries to reach a metadata leader before concluding that the cluster has
-/// stopped.
+/// Time for which `cairn serve linger`, which delays a host's shutdown while VMs depend on the host, tries to reach a
+/// metadata leader. After this time it concludes that the whole cluster has stopped and lets the shutdown proceed.
 pub(crate) const LINGER_LEADERLESS: Duration = Duration::from_secs(15);
-/// Minimum and maximum delay between the requests in which `cairn serve linger` asks the metadata leader whether this
-/// host may stop.
+/// Minimum and maximum delay between the requests with which `cairn serve linger` asks the metadata leader whether this
+/// host may shut down without stalling any VM's I/O.
 pub(crate) const LINGER_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// `cairn serve linger` waits this multiple of the last response time between requests, so that many hosts together do
-/// not overload the metadata leader.
+/// Delay between two polls of `cairn serve linger` (which asks the metadata leader whether this host may shut down), as
+/// a multiple of the last response time. This backoff keeps many hosts that shut down together from overloading the
+/// leader.
 pub(crate) const LINGER_PAUSE_FACTOR: u32 = 10;
 /// Maximum number of bytes read from a `members` file, which caches the metadata servers' addresses.
 pub(crate) const MEMBERS_FILE_BYTES_MAX: u64 = 4096;
@@ -94,16 +99,17 @@ pub(crate) const HOST_NAME_BYTES_MAX: usize = 57;
 pub(crate) const CLOCK_OFF_MS_MAX: u64 = 1000;
 /// Minimum free disk space that a host needs for metadata, metadata backups and logs.
 pub(crate) const STATE_FREE_MIN: ByteSize = ByteSize(2 << 30);
-/// Minimum index memory per TiB of device capacity that `cairn setup` requires: a tenth of the index size of one TiB
-/// written in large requests.
+/// Minimum RAM for a storage node's block index that `cairn setup` requires per TiB of device capacity. This is a tenth
+/// of the full index size for one TiB of data written in large requests.
 pub(crate) const INDEX_MIN_PER_TIB: ByteSize = ByteSize(150 << 20);
-/// Memory that a storage node needs in addition to its indexes, as (fixed amount, amount per device).
+/// RAM that a storage node needs in addition to the memory for its block indexes, as (fixed amount, amount per device).
 pub(crate) const NODE_MEMORY_BESIDE: (ByteSize, ByteSize) = (ByteSize(64 << 20), ByteSize(192 << 20));
 /// Number of Tokio worker threads for a server's control plane. The data paths have their own threads.
 pub(crate) const WORKER_THREADS: usize = 2;
 /// Time that `cairn dev` waits after SIGTERM before it kills a child process.
 pub(crate) const STOP_BOUND: Duration = Duration::from_secs(9);
-/// Time that `cairn dev` waits for its mover to come up, once the volumes are ready.
+/// Time that `cairn dev` waits for its mover (the process that runs backup jobs) to come up, once the volumes are
+/// ready.
 pub(crate) const MOVER_START_BOUND: Duration = Duration::from_secs(20);
 /// Time that `cairn doctor` waits for a backup store to open.
 pub(crate) const STORE_CHECK_BOUND: Duration = Duration::from_secs(20);
@@ -118,7 +124,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const RECOVERY_QUERY_DEADLINE: Duration = Duration::from_secs(2);
 /// Interval between polls of a metadata recovery's status.
 pub(crate) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time to wait for a metadata server that is busy processing all volumes of a recovery.
+/// Timeout for the repeated request for a metadata recovery's status, after the first request has timed out. Long,
+/// because the recovering metadata server may be busy processing all of the cluster's volumes.
 pub(crate) const RECOVERY_PATIENCE: Duration = Duration::from_secs(600);
 /// Initial and maximum backoff delay before `cairn dev` restarts a process that has died.
 pub(crate) const RESTART_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
@@ -142,8 +149,8 @@ const _: () = assert!(SHUTDOWN_BOUND.as_millis() < STOP_BOUND.as_millis());
 // A stuck operation must not keep an export from releasing its other volumes at shutdown. Otherwise their next holders
 // would have to wait for the read grants to expire.
 const _: () = assert!(DRAIN_DEADLINE.as_millis() + RELEASE_DEADLINE.as_millis() < SHUTDOWN_BOUND.as_millis());
-/// Maximum number of volumes that `cairn dev` test-reads concurrently at startup. After a crash, each read waits a
-/// second for old read grants to expire.
+/// Maximum number of volumes that `cairn dev` test-reads concurrently at startup. Concurrency matters after a crash,
+/// when the first read of each volume waits a second for the previous client's read leases to expire.
 pub(crate) const PROBES_MAX: usize = 256;
 /// Interval at which `cairn dev --foreground-logs` polls the log files for new lines.
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -170,8 +177,8 @@ pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
 /// Interval at which a server process re-reads its credential file.
 pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which `cairn access rotate-root --finish` polls for the principals that the rotation is still waiting
-/// for.
+/// Interval at which `cairn access rotate-root --finish` polls whether all hosts and users have updated their
+/// credentials for the current step of the root key rotation.
 pub(crate) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Minimum and maximum delay between the scans in which `cairn dev` looks for volumes without a vhost-user socket.

@@ -28,7 +28,8 @@ use cairn_ops::Failure;
 use clap::Parser as _;
 use serve::args::ServeCommand;
 
-/// Version string printed by `--version`. Marked `CANARY` in test builds that contain deliberately planted bugs.
+/// Version string printed by `--version`. In test builds with deliberately injected bugs, the string contains the
+/// warning `CANARY`, so that such a binary is not mistaken for a release.
 pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
     concat!(
         env!("CAIRN_VERSION"),

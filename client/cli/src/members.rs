@@ -1,8 +1,8 @@
 //! Caches the last known addresses of the metadata servers in the files `SERVICE/members` under `state_dir`.
 //!
-//! The cache prevents this failure: 1. The first host's credential files list only its own metadata server, and its
-//! services cannot modify these files. 2. That server breaks. 3. The node and the export restart and cannot find the
-//! cluster.
+//! The cache prevents this failure: 1. The credential files on the cluster's first host list only that host's metadata
+//! server, and the services there are not allowed to update these files when more servers join. 2. That metadata server
+//! fails. 3. The host's storage node and export restart, and cannot find the remaining metadata servers.
 //!
 //! A cached address is only a hint: TLS still authenticates the server.
 
@@ -17,8 +17,8 @@ use rustix::fs::{Mode, OFlags};
 use crate::args::host_port;
 use crate::limits::MEMBERS_FILE_BYTES_MAX;
 
-/// Reads a `members` file without following symbolic links or blocking on a pipe, because root may be reading a file
-/// that an unprivileged service wrote.
+/// Reads a `members` file (a cache of metadata server addresses) without following symbolic links or blocking on a
+/// pipe, because root may be reading a file that an unprivileged service wrote.
 fn read(path: &Path) -> io::Result<String> {
     let file = rustix::fs::open(
         path,

@@ -1,6 +1,7 @@
 //! Output helpers: text tables or JSON on stdout, and status messages and prompts on stderr.
 //!
-//! All output is escaped here, because any text may contain parts chosen by a tenant, a node or a file.
+//! Control characters in all output are escaped here, to prevent terminal injection: any text may contain untrusted
+//! parts that come from a tenant, a node or a file.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};

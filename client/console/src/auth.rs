@@ -1,5 +1,5 @@
-//! Authentication for the console: sign-in, sessions, and `Host` and `Origin` checks. All of this runs under the
-//! resource limits that apply to unauthenticated peers.
+//! Authentication for the console: sign-in, sessions, and `Host` and `Origin` checks. This code runs before a client is
+//! trusted, so the HTTP server's resource limits for unauthenticated peers apply to it.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

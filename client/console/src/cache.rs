@@ -30,8 +30,8 @@ pub(crate) struct ResponseCache {
     /// Cache entries with the time of their last use, for LRU eviction. Keyed by the query's description, such as "list
     /// the nodes".
     slots: Mutex<BTreeMap<String, (Instant, watch::Sender<CacheEntry>)>>,
-    /// Counter that is incremented to invalidate all cached responses: after an action, and when the credential is
-    /// rejected.
+    /// Counter that is incremented to invalidate all cached responses: after a user has changed the cluster through the
+    /// console, and when the metadata servers reject the console's credential.
     changes: Arc<AtomicU64>,
 }
 
@@ -41,12 +41,14 @@ struct CacheEntry {
     failure: Option<Failure>,
     in_flight_since: Option<Instant>,
     next_refresh_at: Option<Instant>,
-    /// Value of the invalidation counter `ResponseCache::changes` when the last completed query started.
+    /// Value of the invalidation counter `ResponseCache::changes` when this entry's last completed query started. The
+    /// entry is outdated if the counter has grown since.
     changes: u64,
 }
 
 impl ResponseCache {
-    /// Marks all cached responses as outdated, so that the next page shows the effect of an action.
+    /// Marks all cached responses as outdated, so that the next page shows the change that a user has just made through
+    /// the console.
     pub(crate) fn invalidate(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
@@ -64,8 +66,9 @@ impl ResponseCache {
 }
 
 impl CacheEntry {
-    /// Returns true, and marks a query as in flight, if none is in flight and the cached response is invalidated or due
-    /// for a refresh. The caller must then send the query.
+    /// Decides whether the caller must send this cache entry's query. Returns true, and marks the query as in flight,
+    /// if none is in flight and the cached response is due for a refresh or predates the invalidation counter value
+    /// `changes`.
     fn begin(&mut self, changes: u64) -> bool {
         let now = Some(Instant::now());
         let is_due = self.in_flight_since.is_none() && (self.changes < changes || self.next_refresh_at <= now);
@@ -99,8 +102,8 @@ pub(crate) struct PageContext<'a> {
     pub(crate) console: &'a Console,
     pub(crate) params: Params,
     pub(crate) status: QueryResult<ClusterStatus>,
-    /// Set if the cluster status query failed or is overdue. The page then sends no further queries and uses only
-    /// cached responses.
+    /// Set if the cluster status query failed or has been in flight too long, which suggests that the metadata servers
+    /// are unavailable. The page then sends no further queries and uses only cached responses.
     pub(crate) outage: Option<Failure>,
     began: Instant,
     /// Time at which the oldest response used by this page was received.
@@ -147,8 +150,9 @@ impl<'a> PageContext<'a> {
         lock(&self.oldest).elapsed()
     }
 
-    /// Returns the response to the query `call`, from the cache or freshly fetched. `doing` is the unique cache key,
-    /// and also completes the error message "can't …".
+    /// Returns the response to the admin API query `call`, from the cache or freshly fetched. `doing` describes the
+    /// query, such as "list the nodes". It serves as the unique cache key and appears in error messages ("can't list
+    /// the nodes").
     pub(crate) async fn query<T, F>(&self, doing: &str, call: impl FnOnce(MetaClient) -> F) -> QueryResult<T>
     where
         T: Send + Sync + 'static,

@@ -17,7 +17,8 @@ pub(crate) struct Row {
     pub(crate) size_bytes: u64,
     pub(crate) used_bytes: Option<u64>,
     pub(crate) limits: Option<Box<Limits>>,
-    /// If the volume is a clone, the volume id and layer number of the snapshot that it was cloned from.
+    /// If the volume is a clone, identifies the snapshot that it was cloned from: the source volume's id and the
+    /// snapshot's layer number, which identifies a snapshot within its volume.
     pub(crate) origin: Option<(u64, u32)>,
     pub(crate) is_attached: bool,
     pub(crate) is_encrypted: bool,
@@ -47,8 +48,8 @@ pub(crate) struct Rows {
     pub(crate) more: bool,
 }
 
-/// Fetches the cluster status from the metadata leader. Fails rather than returning a follower's status, which would
-/// overwrite the cached values with zeroes.
+/// Fetches the cluster status from the metadata leader. Fails rather than returning a follower's status: a follower
+/// reports zeroes for figures that only the leader knows, and these would replace the last good values in the cache.
 pub(crate) async fn status(meta: MetaClient) -> Result<ClusterStatus, ClientError> {
     // This call tries the server that responded last first, so a hung server delays only one page.
     let mut status = meta.get_status(GetStatusRequest {}).await?;
@@ -140,8 +141,9 @@ fn denied() -> Failure {
 }
 
 impl PageContext<'_> {
-    /// Fails locally if the credential's roles do not allow the admin API `call`. This avoids a denied request on every
-    /// 2 s page refresh, which would look like an attack.
+    /// Fails without contacting the cluster if the credential's roles do not allow the admin API `call`. Otherwise
+    /// every page refresh (one per 2 s) would send a request that is denied, which would look like an attack to the
+    /// metadata servers.
     pub(crate) fn require(&self, call: &str) -> Result<(), Failure> {
         self.is_allowed(call).then_some(()).ok_or_else(denied)
     }

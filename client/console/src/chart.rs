@@ -105,7 +105,8 @@ fn chart(measure: &Measure, points: &[LoadPoint]) -> Markup {
     } }
 }
 
-/// Renders the latency breakdown of reads or writes (limit, client, network, queue, device, flush) as one stacked bar.
+/// Renders the mean latency of reads or writes as one stacked bar, with a segment for the time spent in each stage:
+/// rate limiting, client, network, queue, device and flush.
 pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) -> Markup {
     let load = load.unwrap_or_default();
     let it = stages.unwrap_or_default();

@@ -26,8 +26,8 @@ pub(crate) fn title(page: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// Renders the runbook section for the problem `code`, with `subject` substituted into its commands. `None` if there is
-/// no such section.
+/// Renders the section of the troubleshooting runbook for the health problem `code`, with `subject` (the affected
+/// object, such as a node name) substituted into its example commands. Returns `None` if there is no such section.
 pub(crate) fn section(code: &str, subject: &str) -> Option<Markup> {
     let (name, runbook) = PAGES[0];
     let (_, rest) = runbook.split_once(&format!("\n### {code}\n"))?;
@@ -52,8 +52,8 @@ fn anchor(line: &str) -> String {
     kept.trim().to_lowercase().replace(' ', "-")
 }
 
-/// Renders the guide page `name` from `markdown` to HTML. `$SUBJECT` is replaced by `subject` after parsing, so that it
-/// cannot inject markup.
+/// Renders the guide page `name` from `markdown` to HTML. The placeholder `$SUBJECT` is replaced by `subject` (the name
+/// of the object that a health problem concerns) after parsing, so that the name cannot inject markup.
 pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
     let mut page = String::new();
     let mut is_linked = false;

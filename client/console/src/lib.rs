@@ -46,12 +46,14 @@ pub struct Config {
     /// Names of the admin API calls that the credential's roles allow. Used only to hide buttons and skip requests; the
     /// metadata servers enforce the permissions.
     pub allowed: BTreeSet<String>,
-    /// Path of the `cairn` binary, which the console runs to carry out actions.
+    /// Path of the `cairn` binary, which the console runs as a subprocess to make the changes that a user requests,
+    /// such as creating a volume.
     pub program: PathBuf,
-    /// Command-line options that make `program` use the same credential as `meta`.
+    /// Command-line options passed to the `cairn` subprocess (`program`) so that it uses the same credential as the
+    /// console's own metadata client (`meta`).
     pub options: Vec<OsString>,
-    /// Optional note shown below each runbook section, explaining how this cluster differs from what the runbook
-    /// assumes.
+    /// Optional note shown below each section of the troubleshooting runbook, explaining how this cluster differs from
+    /// a standard installation. For example, a development cluster does not use systemd.
     pub runbook_note: Option<String>,
 }
 

@@ -9,35 +9,38 @@ pub(crate) const SESSIONS_MAX: usize = 256;
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum duration of an HTTP request, until the browser has read the response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum run time of the `cairn` command behind a console action.
+/// Maximum run time of a `cairn` command that the console runs for a submitted form.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum number of action commands that run concurrently. This leaves the HTTP server's remaining request slots free
-/// for pages.
+/// Maximum number of `cairn` subprocesses that the console runs concurrently for submitted forms. Each occupies an HTTP
+/// request slot, so the limit keeps the remaining slots free for loading pages.
 pub(crate) const COMMANDS_MAX: usize = 4;
-/// Maximum number of action command outputs kept for display on the page that follows the action.
+/// Maximum number of `cairn` command outputs that the console keeps, each for display on the page to which the browser
+/// is redirected after submitting a form.
 pub(crate) const OUTCOMES_MAX: usize = 16;
-/// Time for which the output of an action's command remains available for display.
+/// Time for which the console keeps the output of a `cairn` command that it ran for a submitted form, to show it in a
+/// banner.
 pub(crate) const OUTCOME_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Maximum number of admin API responses in the console's cache.
 pub(crate) const CACHED_RESPONSES_MAX: usize = 256;
 /// Minimum time for which a cached admin API response is reused before the query is repeated.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
-/// A query is not repeated until this multiple of its last response time has passed. This limits the load that the
-/// console puts on the metadata leader.
+/// Multiple of an admin API query's last response time for which the console reuses the cached response before
+/// repeating the query. Expensive queries are thus repeated less often, which limits the load on the metadata leader.
 pub(crate) const REST_FACTOR: u32 = 10;
 /// Maximum time for which a cached response is reused before a slow query is repeated.
 pub(crate) const REST_MAX: Duration = Duration::from_secs(30);
-/// Time that a page waits for fresh responses when recent ones are cached.
+/// Time that rendering a page waits for fresh admin API responses when it can fall back on recently cached ones.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(80);
-/// Time that a page waits for responses when no recent ones are cached. A leader that takes longer to return the
-/// cluster status is treated as unreachable.
+/// Time that rendering a page waits for admin API responses when no recent ones are cached. A metadata leader that
+/// takes longer to return the cluster status is treated as unreachable.
 pub(crate) const LONG_WAIT: Duration = Duration::from_secs(4);
 /// Maximum number of volumes that the console keeps in memory for searching and sorting.
 pub(crate) const VOLUMES_MAX: usize = 100_000;
 /// Maximum number of items fetched by one list request to the admin API.
 pub(crate) const LISTED_MAX: usize = 1000;
-/// Maximum number of devices whose load is fetched. The slowest devices are fetched first.
+/// Maximum number of devices whose I/O statistics the console fetches. The devices with the highest latency are fetched
+/// first.
 pub(crate) const DEVICE_LOADS_MAX: usize = 20_000;
 
 /// Maximum number of table rows per page.

@@ -48,7 +48,8 @@ pub(crate) fn failure(failure: &Failure) -> Markup {
     html! { div.empty { p { (prose(&failure.message)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
 }
 
-/// Renders a coloured status badge with the text `text`. `tone` is `good`, `warn`, `bad` or `calm`.
+/// Renders a coloured status badge labelled `text`. `tone` is the CSS class that selects the colour: `good`, `warn`,
+/// `bad` or `calm` (neutral).
 pub(crate) fn badge(tone: &str, text: &str) -> Markup {
     html! { span class={ "badge " (tone) } { (text) } }
 }

@@ -78,7 +78,8 @@ pub struct WrappedKey {
 }
 
 impl WrappedKey {
-    /// Encrypts `key` under `kek` and binds it to `owner`. `nonce` must be random.
+    /// Encrypts `key` under `kek` and binds it to the volume `owner`. `ticket` is the text from which an external key
+    /// command derives `kek`, or empty. `nonce` must be random.
     ///
     /// # Panics
     /// The ticket is longer than [`TICKET_BYTES_MAX`].

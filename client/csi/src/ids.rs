@@ -42,7 +42,8 @@ impl fmt::Display for VolumeHandle {
     }
 }
 
-/// CSI id of a snapshot, formatted as `CLUSTER:NUMBER@LAYER`: the volume's id plus the snapshot's layer number.
+/// CSI id of a snapshot, formatted as `CLUSTER:NUMBER@LAYER`: the volume's CSI id plus the layer number, which
+/// identifies the snapshot within its volume and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SnapshotHandle {
     pub(crate) volume: VolumeHandle,
@@ -70,8 +71,9 @@ impl fmt::Display for SnapshotHandle {
     }
 }
 
-/// CSI id of a group snapshot, formatted as `CLUSTER:REQUEST:TIME`. The creation time distinguishes it from a later
-/// group snapshot with the same name.
+/// CSI id of a group snapshot (snapshots of several volumes taken at the same instant), formatted as
+/// `CLUSTER:REQUEST:TIME`. `REQUEST` is a hash of the name in the CSI request, so the creation time `TIME` is needed to
+/// distinguish it from a later group snapshot with the same name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct GroupHandle {
     pub(crate) cluster: ClusterId,

@@ -7,7 +7,8 @@ use std::time::Duration;
 pub(crate) const CALL_TIME_MAX: Duration = Duration::from_secs(100);
 /// Time before the caller's deadline at which an unfinished call responds with `ABORTED` and the reason for the wait.
 pub(crate) const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
-/// Maximum number of volumes that can have a CSI call in progress at once.
+/// Maximum number of per-volume locks held at once, and thus of volumes that can have a CSI call in progress. Further
+/// calls fail with `UNAVAILABLE`.
 pub(crate) const TURNS_MAX: usize = 10_000;
 /// Maximum number of concurrent `mkfs` runs. Each writes to a file in memory, so a slow disk cannot block it.
 pub(crate) const MKFS_AT_ONCE_MAX: usize = 2;
@@ -48,25 +49,27 @@ pub(crate) const XFS_BYTES_MIN: u64 = 300 << 20;
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// Maximum number of entries in one page of a CSI list response.
 pub(crate) const PAGE_MAX: usize = 1000;
-/// Maximum number of pages fetched from the metadata servers to fill one `ListSnapshots` page. Several may be needed,
-/// because they also contain hidden snapshots.
+/// Maximum number of pages fetched from the metadata servers to fill one CSI `ListSnapshots` page. Several may be
+/// needed, because the servers' pages also contain entries that the plugin filters out, such as deleted snapshots kept
+/// for their clones.
 pub(crate) const PAGES_SEARCHED_MAX: usize = 16;
 /// Maximum number of volumes in a group snapshot, matching the metadata servers' limit.
 pub(crate) const GROUP_VOLUMES_MAX: usize = 64;
-/// Maximum number of attempts at a change whose outcome is unknown, or that raced with the last request of a killed
-/// plugin instance.
+/// Maximum number of attempts at a mutating metadata request within one CSI call. A request is retried if its outcome
+/// is unknown, or if it raced with the last request of a killed plugin instance.
 pub(crate) const ATTEMPTS_MAX: usize = 3;
-/// Time that `DeleteVolume` waits for a volume that is still attached to be released, since its guest's shutdown notice
-/// may be in flight.
+/// Time that `DeleteVolume` waits for a volume that is still attached to be released. Its last user may have just
+/// stopped, with the release message still on its way to the metadata servers.
 pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(3);
 /// Interval at which `DeleteVolume` retries while the volume is still attached.
 pub(crate) const RELEASE_POLL: Duration = Duration::from_millis(200);
-/// Time that snapshot creation waits for the client that has the volume attached. A dead client is replaced after a
-/// minute.
+/// Maximum time that the plugin waits for a snapshot to be taken. Taking one needs the client that has the volume
+/// attached, and the cluster replaces a dead client only after a minute, so this timeout is longer than that.
 pub(crate) const SNAPSHOT_WAIT: Duration = Duration::from_secs(120);
 /// Lifetime of the temporary snapshot taken to clone a volume, in milliseconds. The expiry cleans it up if the plugin
 /// dies before creating the clone.
 pub(crate) const CLONE_SNAPSHOT_LIFETIME_MS: u64 = 600_000;
-/// Length of a new clone's chain of origin snapshots at which the plugin flattens the clone. The metadata servers allow
+/// Depth of a chain of clones (a clone of a snapshot of a clone, and so on) at which the plugin flattens the newest
+/// clone, that is, copies in its inherited data so that it no longer depends on the chain. The metadata servers allow
 /// chains twice as long.
 pub(crate) const FLATTEN_AT_ORIGINS: usize = 8;

@@ -1,5 +1,5 @@
-//! Per-volume locks (*turns*) for CSI calls, implementing rule C10: calls for one volume are serialised, and no call
-//! blocks another volume. A call that nears its deadline reports what it is waiting for.
+//! Per-volume locks for CSI calls, implementing rule C10: calls for one volume are serialised, and no call blocks
+//! another volume. A call that nears its deadline reports what it is waiting for. Variables call a held lock a `turn`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -129,8 +129,8 @@ impl VolumeLocks {
 }
 
 impl VolumeGuard {
-    /// Records what the current step is waiting for, for the error message of a call that reaches its deadline. `what`
-    /// completes the phrase "it waits for …".
+    /// Records what the work that holds this volume lock is currently waiting for, such as "the metadata servers". A
+    /// CSI call that reaches its deadline includes `what` in its error message, after "waits for".
     pub fn waits_for(&self, what: impl Into<String>) {
         self.0.work.send_modify(|work| work.waits_for = what.into());
     }

@@ -15,8 +15,8 @@ pub struct Access {
     pub users: Option<BTreeMap<u32, Vec<String>>>,
     /// Whether TCP clients may connect without TLS. If so, any client that can reach the port can open all volumes.
     pub plain_tcp: bool,
-    /// Whether vhost-user clients of any user may share an arbitrary file as guest memory. A file on slow storage then
-    /// stalls the export.
+    /// Whether vhost-user clients of any user may pass an arbitrary file, rather than only a sealed memfd or hugetlbfs
+    /// file, as guest memory. Risky, because a page fault on a file on slow storage stalls the export.
     pub vhost_unsealed: bool,
 }
 
@@ -47,9 +47,9 @@ pub(crate) enum Authorization {
     AllVolumes,
     /// The volumes whose names match one of the patterns configured for this user id.
     User(u32, Vec<String>),
-    /// The volumes whose ids are listed in the client's certificate. Listing names would be unsafe:
-    /// 1. `vm1` is deleted.
-    /// 2. Another tenant creates `vm1`.
+    /// The volumes whose ids are listed in the client's certificate. Listing names instead would be unsafe:
+    /// 1. Volume `vm1` is deleted.
+    /// 2. Another tenant creates a volume `vm1`.
     /// 3. The old certificate opens the new volume.
     Certificate(Box<Peer>),
 }

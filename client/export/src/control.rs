@@ -61,7 +61,8 @@ impl From<io::Error> for AttachError {
 }
 
 /// Requests that the export in `dir` serve a disk over vhost-user, persistently across its restarts. `name` is `VOLUME`
-/// or `VOLUME@SNAPSHOT`, followed by `:ID` if the guest has an ID. Returns the path of the socket. Idempotent.
+/// or `VOLUME@SNAPSHOT`, optionally followed by `:ID`, a user-chosen id for the guest. Returns the path of the socket.
+/// Idempotent.
 ///
 /// # Errors
 /// No export responds, or the export cannot create the socket. The existence of the disk is not checked.
@@ -111,7 +112,7 @@ async fn read_line(stream: &mut UnixStream, bytes_max: u64) -> io::Result<Value>
     Ok(serde_json::from_str(&line)?)
 }
 
-/// A request to the frontend that manages the vhost-user sockets.
+/// A request to create, remove or connect a vhost-user socket, sent to the component that manages these sockets.
 pub(crate) struct Request {
     pub(crate) name: String,
     pub(crate) verb: SocketOp,
@@ -219,8 +220,8 @@ async fn handle_socket_request(request: &Value, sockets: &Address) -> Result<Pat
     }
 }
 
-/// Returns whether `name` is valid as the name of a vhost-user socket. An empty ID after `:` is rejected, so that a
-/// script with an unset variable does not start its VM without a guest ID.
+/// Returns whether `name`, of the form `VOLUME[@SNAPSHOT][:ID]`, is valid as the name of a vhost-user socket. An empty
+/// guest ID after `:` is rejected, so that a script with an unset variable does not start its VM without one.
 pub(crate) fn is_socket_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@:".contains(c);
     let has_tenant = name

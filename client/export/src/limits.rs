@@ -16,29 +16,34 @@ pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of control requests handled concurrently. Further callers wait in the listen queue.
 pub const CONTROL_CALLS_MAX: usize = 1024;
 
-/// Maximum size in bytes of a message between the old and the new export process during a take-over.
+/// Maximum size in bytes of a message between the old and the new export process during a take-over (a live restart).
 pub const TAKEOVER_MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of received sockets that the new process holds during a take-over before it starts serving them.
+/// Maximum number of sockets that a new export process, taking over from an old one, may have received but not yet
+/// started to serve.
 pub const TAKEOVER_FILES_MAX: usize = 1 << 16;
-/// Timeout for either process of a take-over to respond to the other. A response may have to wait for the metadata
-/// servers and an external key command.
+/// Timeout for the old or the new export process to respond to the other during a take-over (a live restart). A
+/// response may have to wait for the metadata servers and an external key command.
 pub const TAKEOVER_RESPONSE_DEADLINE: Duration = Duration::from_secs(45);
-/// Maximum time for which a take-over pauses a volume's connections to let in-flight requests finish. On timeout the
-/// connections stay in the old process.
+/// Maximum time for which a volume's connections are paused, to let in-flight requests finish before the connections
+/// move to a new export process. On timeout they stay in the old process.
 pub const TAKEOVER_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Delay before the old process retries handing over a volume whose in-flight requests did not finish in time.
+/// Delay before the old export process retries handing a volume over to the new one, after the volume's in-flight
+/// requests did not finish in time.
 pub const TAKEOVER_AGAIN: Duration = Duration::from_secs(10);
-/// Timeout for the optional steps of a take-over: waiting for client handshakes to finish, and for an attachment to be
-/// released.
+/// Timeout for the optional steps when a new export process takes over from an old one: waiting for client handshakes
+/// to finish, and for the old process to release a volume.
 pub const TAKEOVER_STEP_DEADLINE: Duration = Duration::from_secs(1);
-/// Polling interval while a take-over waits for client handshakes to finish.
+/// Polling interval while the old export process waits for client handshakes to finish, before it hands over to a new
+/// process.
 pub const TAKEOVER_LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// Time allowed during a take-over for the kernel to close the file descriptors of a process that has exited.
+/// Time allowed for the kernel to close the file descriptors of an export process that has exited during a take-over (a
+/// live restart).
 pub const TAKEOVER_EXIT_PAUSE: Duration = Duration::from_millis(200);
 
 /// Maximum number of block devices per export.
 pub const BLOCK_DEVICES_MAX: usize = 1024;
-/// Maximum size in bytes of a block device's label, and of its family name.
+/// Maximum size in bytes of a block device's label, and of its family name (the id that a VM keeps across live
+/// migrations).
 pub const BLOCK_LABEL_BYTES_MAX: usize = 512;
 /// Timeout for each response from the cluster or the kernel while a block device request is handled.
 pub const BLOCK_STEP_DEADLINE: Duration = Duration::from_secs(20);
@@ -84,9 +89,10 @@ pub const TLS_STEPS_MAX: u32 = 4;
 /// Maximum length in bytes of a read at offset 0 that counts as a probe on a writable export. A probe is a read that
 /// does not take the volume from its current holder.
 pub const PROBE_BYTES_MAX: u32 = 64 << 10;
-/// Maximum number of initial reads on an NBD connection that may be probes, which do not take the volume from its
-/// current holder. A hypervisor reads to detect the format and geometry before its guest runs. A running guest relies
-/// on what it reads, so it must become the holder soon.
+/// Maximum number of initial reads on an NBD connection that may be probes, that is, reads served without taking the
+/// volume from its current holder. A hypervisor issues such reads to detect the disk's format and geometry before its
+/// guest runs. The limit is low because a probe may return data that is not yet durable, which a running guest must not
+/// rely on.
 pub const PROBES_MAX: u32 = 2;
 /// Idle timeout for an NBD client during its handshake.
 pub const HANDSHAKE_IDLE: Duration = Duration::from_secs(60);
@@ -105,21 +111,22 @@ pub const VHOST_SOCKETS_MAX: usize = 4096;
 /// With libvirt integration, the time for which a vhost-user socket must have been unneeded before it may be evicted
 /// for another.
 pub const SOCKET_KEPT: Duration = Duration::from_secs(60);
-/// Number of vhost-user socket files that are checked per tick for removal or changed permissions.
+/// Number of vhost-user socket files that are checked for removal or changed permissions on each periodic timer tick.
 pub const SOCKETS_CHECKED_PER_TICK: usize = 16;
 /// Maximum number of vhost-user sockets created for the command line of one QEMU process.
 pub const SOCKETS_PER_PROCESS_MAX: usize = 256;
 /// Interval between scans for new QEMU processes.
 pub const PROCESS_LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// Number of scans for QEMU processes per full scan. A full scan inspects all processes, not only the new ones.
+/// Every this many scans for QEMU processes, one is a full scan, which inspects all processes and not only the new
+/// ones.
 pub const FULL_LOOK_EVERY: usize = 10;
 /// Interval at which the export fetches the names of all volumes, not only new ones, to create their vhost-user
 /// sockets.
 pub const OFFER_AGAIN: Duration = Duration::from_secs(600);
-/// Delay between guest reports to the metadata leader: the first value while there are changes to report, the second
-/// when idle.
+/// Delay between the export's reports about its guests to the metadata leader. The first value is the minimum, used
+/// while there is something to report; the second is added when idle.
 pub const GUEST_REPORT_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
-/// Timeout for one guest report to the metadata leader.
+/// Timeout for one request in which the export reports its guests to the metadata leader.
 pub const GUEST_REPORT_DEADLINE: Duration = Duration::from_secs(5);
 /// Delays for reconnecting a vhost-user disk: the time that QEMU gets to reconnect by itself, and the interval between
 /// the export's attempts after that.
@@ -138,8 +145,9 @@ pub const START_REFUSED_AFTER: Duration = Duration::from_secs(30);
 pub const SIGNALS_UNCOLLECTED_MAX: usize = 256;
 /// Maximum number of requests taken from one disk's virtqueues before other connections are served.
 pub const RING_REQUESTS_PER_TURN: usize = 32;
-/// Maximum time that the source of a live migration waits for the metadata servers to record its handover (the final
-/// virtqueue positions). After that only the target keeps waiting.
+/// Maximum time that the source of a live migration waits for the metadata servers to record its final virtqueue
+/// positions, which the target needs in order to get the disk. After that the source continues, and only the target
+/// waits for the record.
 pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for which guest memory stays mapped after the hypervisor has removed it.
 pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);
@@ -149,8 +157,8 @@ pub const MAPPED_BYTES_MAX: usize = 96 << 40;
 /// Maximum bytes of guest memory mapped for one connection. While a hypervisor replaces its memory, both the old and
 /// the new mappings count.
 pub const MAPPED_BYTES_PER_CONNECTION_MAX: usize = 8 << 40;
-/// Minimum number of bytes charged for a mapping. This bounds the number of mappings, of which Linux allows 65,530 per
-/// process.
+/// Minimum number of bytes that one mapping of guest memory counts for against `MAPPED_BYTES_MAX`. This bounds the
+/// number of mappings, of which Linux allows 65,530 per process.
 pub const MAPPING_BYTES_MIN: usize = MAPPED_BYTES_MAX / (48 << 10);
-/// Maximum number of mappings queued for the background thread that unmaps them.
+/// Maximum number of guest memory mappings queued for the background thread that unmaps them.
 pub const UNMAP_QUEUE_MAX: usize = 1024;

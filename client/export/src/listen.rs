@@ -39,7 +39,8 @@ impl ListenAddress {
         }
     }
 
-    /// Returns the string that identifies this address to both processes of a take-over.
+    /// Returns a string form of this address by which an old and a new export process match up the listening sockets
+    /// passed between them.
     fn key(&self) -> String {
         match self {
             ListenAddress::Unix(path) => std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
@@ -48,7 +49,7 @@ impl ListenAddress {
     }
 }
 
-/// A listening socket that is being passed to another process in a take-over.
+/// A listening socket that is being passed to a new export process that takes over from the old one.
 pub(crate) struct PassedListener {
     pub(crate) address: String,
     pub(crate) inode: Option<u64>,
@@ -108,7 +109,8 @@ enum Socket {
     Tcp(TcpListener),
 }
 
-/// A listening socket. Dropping it removes a Unix socket's file, unless the listener is [lasting](Listener::bind_persistent).
+/// A listening socket. Dropping it removes a Unix socket's file, unless the listener is
+/// [persistent](Listener::bind_persistent).
 pub(crate) struct Listener {
     socket: Socket,
     listen: ListenAddress,
@@ -125,7 +127,8 @@ impl Listener {
         Listener::new(listen, access, false)
     }
 
-    /// Duplicates the socket for a take-over by a process that is configured to listen on `place`.
+    /// Duplicates the socket, to pass it to a new export process that is taking over and is configured to listen on
+    /// `place`.
     pub(crate) fn duplicate(&self, place: &ListenAddress) -> io::Result<PassedListener> {
         let inode = match self.socket {
             Socket::Unix { inode, .. } => inode,
@@ -138,8 +141,8 @@ impl Listener {
         })
     }
 
-    /// Takes the listener for `place` out of `passed`, the sockets received from the old process. Its file is not
-    /// removed on drop.
+    /// Takes the listener for the address `place` out of `passed`, the sockets received from the previous export
+    /// process. The socket's file is not removed on drop.
     pub(crate) fn inherit(place: &ListenAddress, passed: &mut Vec<PassedListener>) -> Option<Listener> {
         let key = place.key();
         let PassedListener { inode, socket, .. } = passed.swap_remove(passed.iter().position(|it| it.address == key)?);

@@ -55,8 +55,8 @@ pub struct ExportConfig {
     pub description: String,
     /// Maximum time that an I/O thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
-    /// Whether another process may take this export over; see [`ExportServer::hand_over`]. Requires a Unix socket in
-    /// `listen`.
+    /// Whether a new export process may take over this export's sockets and connections (a live restart); see
+    /// [`ExportServer::hand_over`]. Requires a Unix socket in `listen`.
     pub allows_takeover: bool,
     /// Whether to take over from an export that is already running on the same Unix socket; see
     /// [`ExportServer::take_over`].
@@ -75,7 +75,8 @@ pub enum ExportError {
     /// The configured number of threads is out of range.
     #[error("an export can't have {0} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
     Threads(usize),
-    /// The take-over failed before the running export handed anything over.
+    /// Taking over from the running export process (a live restart) failed before that process had handed anything
+    /// over.
     #[error("can't take the export over: {0}")]
     TakeOver(#[source] io::Error),
     /// The client library failed to start.
@@ -252,12 +253,13 @@ pub(crate) struct BoundExport {
     pub(crate) addresses: Vec<ListenAddress>,
     control: Option<Listener>,
     takeover: Option<Listener>,
-    /// Duplicates of the listening sockets, to be passed to the next process in a take-over.
+    /// Duplicates of the listening sockets, to be passed to a new export process that takes over from this one.
     listeners: Vec<PassedListener>,
 }
 
 impl BoundExport {
-    /// Binds all sockets and creates the frontends. Listeners in `passed`, inherited from the old process, are reused.
+    /// Binds all sockets and creates the frontends, the event handlers that accept connections on them. Listeners in
+    /// `passed`, inherited from the previous export process, are reused.
     pub(crate) fn bind(export: Arc<ExportState>, mut passed: Vec<PassedListener>) -> Result<BoundExport, ExportError> {
         let config = &export.config;
         if config.listen.is_empty() {

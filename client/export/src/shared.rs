@@ -23,19 +23,21 @@ pub(crate) struct ExportState {
     admission: Mutex<Admission>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) freeze_failures: Counter,
-    /// Address of the frontend that owns the vhost-user sockets.
+    /// Message address of the frontend (event handler on an I/O thread) that owns the vhost-user sockets.
     pub(crate) vhost_sockets: OnceLock<Address>,
-    /// Address of the frontend that starts block device connections.
+    /// Message address of the frontend (event handler on an I/O thread) that starts block device connections.
     pub(crate) block_spawner: OnceLock<Address>,
-    /// Address of the frontend that adopts connections from the old process in a take-over.
+    /// Message address of the frontend (event handler on an I/O thread) that starts the connections inherited from the
+    /// previous export process during a live restart.
     pub(crate) takeover_spawner: OnceLock<Address>,
     pub(crate) connections: ConnectionRegistry,
-    /// Whether this process accepts connections and control requests and maintains the export's files. During a
-    /// take-over only one process does (T1).
+    /// Whether this process accepts connections and control requests and maintains the export's files. While a new
+    /// export process takes over from an old one, only one of the two does (T1).
     pub(crate) accepts: watch::Sender<bool>,
     /// Whether another process also uses the listening sockets, so that their files must not be removed on exit.
     pub(crate) shares_sockets: Arc<AtomicBool>,
-    /// Read-locked by each request on the control socket, so that a take-over can wait for all of them.
+    /// Read-locked by each request on the control socket, so that the export can wait for all requests to finish before
+    /// it hands over to a new process.
     pub(crate) control_calls: Arc<RwLock<()>>,
     channel: Mutex<Option<Arc<Channel>>>,
     pub(crate) nbd_connections: Gauge,
@@ -86,7 +88,9 @@ impl ExportState {
         self.accepts.send_replace(true);
     }
 
-    /// Stores the take-over channel so that it stays open while any frontend is alive (T4).
+    /// Stores `channel`, the socket between the old and the new export process in a live restart, so that it stays open
+    /// as long as this process serves any connection. The other process takes its closing to mean that this one serves
+    /// nothing any more (T4).
     pub(crate) fn keep_open(&self, channel: Channel) -> Arc<Channel> {
         let mut kept = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
         kept.insert(Arc::new(channel)).clone()
@@ -140,8 +144,9 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// Splits an export name `VOLUME:ID` into volume and guest ID. An empty ID stays part of the volume name, so the client
-/// is rejected: a script with an unset variable must not start its VM without an ID.
+/// Splits an export name `VOLUME:ID` into the volume name and the ID by which the client identifies its guest. An empty
+/// ID is not split off, so the volume lookup fails and the client is rejected: a script with an unset variable must not
+/// start its VM without an ID.
 pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     match export.split_once(':') {
         Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
@@ -149,7 +154,8 @@ pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
     }
 }
 
-/// Returns the mode in which `guest` claims its volume: `Direct` if it has no name, otherwise `Remote` or `Local`.
+/// Returns the mode in which `guest` claims ownership of its volume: `Direct` if the guest is anonymous, `Remote` if it
+/// is named and `is_remote` (connected over TCP), and otherwise `Local`.
 pub(crate) fn claim_mode(guest: &Guest, is_remote: bool) -> ClaimMode {
     match guest.name {
         GuestName::NONE => ClaimMode::Direct,

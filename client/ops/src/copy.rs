@@ -22,13 +22,15 @@ pub struct CopyJob {
     pub size: Option<ByteSize>,
     /// Failure domain across which the new volume's replicas are spread; `None` uses that of the source.
     pub failure_domain: Option<admin::FailureDomain>,
-    /// Profile of the new volume. `None` inherits the source's profile, unless `failure_domain` is set.
+    /// Name of the profile (a named set of volume settings) for the new volume. `None` inherits the source's profile,
+    /// unless `failure_domain` is set.
     pub profile: Option<String>,
     /// Whether to encrypt the new volume; `None` encrypts it if the source is encrypted.
     pub encrypt: Option<bool>,
     /// Name of the new volume's key-encryption key; `None` uses the source's key, or else the default key.
     pub kek: Option<String>,
-    /// Return as soon as the new volume can be used.
+    /// Whether the copy command returns as soon as the new volume is usable, while the cluster still copies its data in
+    /// the background.
     pub no_wait: bool,
 }
 
@@ -106,8 +108,9 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
     })
 }
 
-/// Lets the cluster make the copy, by snapshot, clone and flatten. `earlier` is an existing volume with the target's
-/// name; if an interrupted run created it, that copy is resumed.
+/// Lets the cluster make the copy: takes a snapshot, clones it, and flattens the clone (copies all data into it).
+/// `earlier` is an existing volume with the target's name; if an interrupted copy command created it, that copy is
+/// resumed.
 async fn copy_in_cluster(
     ops: &Ops,
     args: &CopyJob,
@@ -152,8 +155,8 @@ async fn copy_in_cluster(
 /// Label of a temporary snapshot taken for a volume copy. The label's value is the name of the new volume.
 const COPY_LABEL: &str = "cairn/copy-to";
 
-/// Finds the temporary snapshot that an interrupted run of this copy took. Fails with "name taken" unless the existing
-/// volume `earlier` is still a clone of that snapshot.
+/// Finds the temporary snapshot that an earlier, interrupted attempt of this copy took. Fails with "name taken" unless
+/// the existing target volume `earlier` is still a clone of that snapshot.
 async fn find_temporary_snapshot(
     ops: &Ops,
     args: &CopyJob,

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 /// Size of one read or write issued by a copy, import or export.
 pub(crate) const COPY_PIECE_BYTES: u64 = 1 << 20;
-/// Maximum size of one read when exporting a backup; equals the range covered by one page of its manifest.
+/// Maximum size in bytes of one read when a backup is exported to an image file. Equals the disk range that one page of
+/// the backup's manifest (its index) describes.
 pub(crate) const BACKUP_WINDOW_BYTES: u64 = 64 << 20;
 /// Maximum number of reads or writes that a copy, import or export has in flight.
 pub(crate) const COPY_PIECES_MAX: usize = 16;
@@ -14,14 +15,15 @@ pub(crate) const COPY_STAGES_MAX: u64 = 20;
 pub(crate) const COPY_STAGE_BYTES_MIN: u64 = 16 << 20;
 /// Timeout for one read or write of a copy, import or export.
 pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
-/// Time for which a command waits for a flatten that makes no progress.
+/// Time after which a command stops waiting for a flatten (the copy of an origin snapshot's data into its clone) that
+/// makes no progress.
 pub(crate) const FLATTEN_STALL_BOUND: Duration = Duration::from_secs(600);
 /// Time after which a copy's temporary snapshot expires, if the command has not deleted it.
 pub(crate) const COPY_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(3600);
-/// Maximum number of cluster runs of an image that are kept in memory, at 24 bytes each.
+/// Maximum number of extents (contiguous ranges of clusters) of a disk image that are kept in memory, at 24 bytes each.
 pub(crate) const IMAGE_RUNS_MAX: usize = 30_000_000;
-/// Maximum distance that a read from a pipe can seek backwards. Needed because QEMU may pack compressed data into a
-/// cluster that precedes its table.
+/// Maximum distance in bytes that a read of an image from a pipe can seek backwards. Needed because QEMU may store
+/// compressed data earlier in a qcow2 file than the table that points to it.
 pub(crate) const PIPE_LOOK_BACK_BYTES: u64 = 32 << 20;
 /// Maximum size of an allocation table in a VMDK, VDI, VHD or VHDX file.
 pub(crate) const IMAGE_TABLE_BYTES_MAX: u64 = 256 << 20;
@@ -36,14 +38,15 @@ pub(crate) const CHAIN_FILES_MAX: usize = 10_000;
 pub(crate) const DEAD_COMMAND_BOUND: Duration = Duration::from_secs(60);
 /// The cluster sizes that QEMU allows, as powers of two.
 pub(crate) const QCOW2_CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
-/// The largest L1 table that QEMU opens.
+/// Size in bytes of the largest qcow2 L1 table that QEMU opens.
 pub(crate) const QCOW2_L1_BYTES_MAX: u64 = 32 << 20;
 /// Maximum length of the backing file name in a qcow2 header, in bytes.
 pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
-/// Largest disk size for which incremental images use 4 KiB clusters. Near 8 TiB their tables become too large for
-/// QEMU.
+/// Largest disk size in bytes for which incremental qcow2 images use 4 KiB clusters. With such small clusters, the
+/// tables of a disk near 8 TiB become too large for QEMU.
 pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
-/// Time for which a command waits for an export to detect that a disconnected guest's process has exited.
+/// Time for which a command waits for a volume's last guest to be unregistered. The export does that once it detects
+/// that the disconnected guest's process has exited.
 pub(crate) const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a job waits for a volume that is in use, in case its user is just exiting.
 pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);

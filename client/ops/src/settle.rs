@@ -11,10 +11,12 @@ use crate::limits::{DEAD_COMMAND_BOUND, POLL_INTERVAL};
 use crate::volumes::look_up;
 use crate::{Failure, Ops};
 
-/// The states of a volume that block the caller's operation, and that are therefore worth waiting out.
+/// The states of a volume (attached by a client, or in an unfinished import) that block the caller's operation.
+/// `look_up_settled` waits for such a state to end if a dead command may have left it behind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Nothing blocks the operation: it displaces any client that has the volume attached.
+    /// No state of the volume blocks the caller's operation, because the operation displaces any client that has the
+    /// volume attached.
     Nothing,
     /// The operation is blocked while a client has the volume attached.
     Holder,

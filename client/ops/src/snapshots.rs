@@ -57,7 +57,8 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// Lists the snapshots and bookmarks of `volume`, or of all volumes if it is `None`.
+/// Lists the snapshots and bookmarks (markers that deleted snapshots leave for change tracking) of `volume`, or of all
+/// volumes if it is `None`.
 pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
     let response = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
     Ok(response
@@ -65,7 +66,8 @@ pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::S
         .snapshots)
 }
 
-/// Finds the snapshot or bookmark called `name` in `all`, the list for its volume.
+/// Finds the snapshot called `name` in `all`, the snapshot list of its volume. Also finds a bookmark (the marker that a
+/// deleted snapshot leaves for change tracking).
 pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a admin::Snapshot, Failure> {
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
@@ -75,7 +77,8 @@ pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a a
         })
 }
 
-/// Fetches the snapshot or bookmark called `name` from the metadata servers.
+/// Fetches the snapshot called `name` from the metadata servers. Also finds a bookmark (the marker that a deleted
+/// snapshot leaves for change tracking).
 pub async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<admin::Snapshot, Failure> {
     pick(&all(meta, Some(&name.volume)).await?, name).cloned()
 }

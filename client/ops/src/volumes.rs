@@ -62,8 +62,8 @@ pub fn create_request(name: &str, size: ByteSize, replicas: u32) -> admin::Creat
     }
 }
 
-/// Sets `profile` in `request`, if one is given. The profile then determines the replicas, write quorum and failure
-/// domain.
+/// Sets `profile` (the name of a stored set of volume settings) in `request`, if one is given. Clears the request's
+/// replica count, write quorum and failure domain, which the profile then determines.
 pub fn with_profile(mut request: admin::CreateVolumeRequest, profile: Option<&str>) -> admin::CreateVolumeRequest {
     if let Some(profile) = profile {
         (

@@ -82,18 +82,20 @@ pub enum Event {
         /// The volume's properties, as fetched from the metadata servers.
         description: VolumeDescription,
     },
-    /// Opens a volume and attaches it at once as a repair worker, which never displaces a guest. The core makes all
-    /// groups healthy and then releases the volume. [`Action::Closed`] follows the release, a refused attachment, or a
-    /// takeover by another client.
+    /// Opens a volume and attaches it at once as a repair worker: a client that holds the volume only to repair it, and
+    /// never displaces a guest. The core makes all groups healthy and then releases the volume. [`Action::Closed`]
+    /// follows the release, a refused attachment, or a takeover by another client.
     RepairVolume {
         /// The handle that the driver assigns to the volume.
         volume: VolumeHandle,
         /// The volume's properties, as fetched from the metadata servers.
         description: VolumeDescription,
     },
-    /// The metadata servers' response to an [`Action::Report`].
+    /// The metadata servers' response to the volume status reports of an [`Action::Report`]: per volume, instructions
+    /// such as to refetch the configuration.
     Advice(Vec<Advice>),
-    /// The metadata servers' own checksum of this client's healthy volumes, in response to an [`Action::Digest`].
+    /// The metadata servers' response to an [`Action::Digest`]: their own checksum of the last status reports of this
+    /// client's healthy volumes. If it differs from the client's checksum, their records are out of date.
     Digest(u64),
     /// A task, such as taking a snapshot, from the metadata leader for the holder of a volume. Tasks may be lost,
     /// delayed or duplicated.
@@ -119,13 +121,14 @@ pub enum Event {
         /// The volume's data key, as committed by the metadata servers.
         key: VolumeKey,
     },
-    /// An event for the gate that decides which guest may use the volume. All of a volume's sessions must have left
-    /// before it is closed.
+    /// An event about a guest of the volume, such as its arrival or departure, for the state machine that decides which
+    /// guest may use the volume (the gate). All of a volume's guest sessions must have left before it is closed.
     Guest(VolumeId, Box<GuestEvent>),
-    /// Starts the session of a block device on an open volume. Used instead of [`GuestEvent::Arrived`].
+    /// Starts a guest session for a block device on an open volume. Such a session claims the volume without waiting
+    /// for its first I/O request. Used instead of [`GuestEvent::Arrived`].
     Plugged(VolumeHandle, SessionId, Box<Arrival>),
-    /// Performs a guest's I/O operation, if the volume's [gate](crate::fencing) allows it. Results in exactly one
-    /// [`Action::Reply`].
+    /// Performs a guest's I/O operation, if the volume's [gate](crate::fencing) (the check that only one guest uses a
+    /// volume at a time) allows it. Results in exactly one [`Action::Reply`].
     Request {
         /// The volume on which to operate.
         volume: VolumeHandle,
@@ -168,8 +171,9 @@ pub enum Event {
     RootRetires(cairn_proto::keys::PublicKey),
     /// The cluster refuses the client's newest key, for the given reason. All open volumes fail with an error.
     Revoked(String),
-    /// Announces the cluster's incarnation, with a signed card that the driver has verified. Must precede the metadata
-    /// response that carried the card.
+    /// Announces the cluster's incarnation, a number that rises with each recovery of lost metadata. The card is a
+    /// signed statement of that number, which the driver has verified. Must precede the metadata response that carried
+    /// the card.
     Incarnation(IncarnationCard),
 }
 
@@ -220,10 +224,11 @@ pub enum Action {
     },
     /// Send a request to the metadata servers.
     Meta(MetaRequest),
-    /// A device has presented the card of a higher cluster incarnation. The driver should verify the card, adopt it,
-    /// and deliver [`Event::Incarnation`].
+    /// A device has presented a signed statement (card) of a higher cluster incarnation, which means that the metadata
+    /// has been recovered since the client last learned of it. The driver should verify the card, adopt it, and deliver
+    /// [`Event::Incarnation`].
     Incarnation(IncarnationCard),
-    /// Execute an action of the gate that decides which guest may use the volume.
+    /// Execute an action requested by the volume's gate, the state machine that decides which guest may use the volume.
     Guest(VolumeId, Box<GuestAction>),
     /// A volume is closed, and all of its operations have been replied to.
     Closed {
@@ -233,8 +238,8 @@ pub enum Action {
     /// Send status reports for at most `REPORTS_MAX` volumes to the metadata servers. The response, if any, arrives as
     /// [`Event::Advice`].
     Report(Vec<AttachmentReport>),
-    /// Send the metadata servers a checksum of all healthy volumes: the sum of the `mark` fields of their reports. The
-    /// response, if any, arrives as [`Event::Digest`].
+    /// Send the metadata servers one checksum in place of the unchanged status reports of all healthy volumes. It is
+    /// the sum of the reports' hashes (their `mark` fields). The response, if any, arrives as [`Event::Digest`].
     Digest(u64),
     /// Notify the metadata servers of guests whose I/O is stalled, or no longer stalled. There is no response.
     Waits(Vec<WaitReport>),
@@ -275,8 +280,9 @@ pub enum MetaCall {
     /// Requests the exclusive right to write the volume; each grant has a new generation. The group configurations in
     /// the response must have been read at or after the grant's commit (rule 2).
     Attach,
-    /// Like `Attach`, but valid only while the volume's guest turn (its count of grants to guests) has this value.
-    /// Otherwise fails with [`MetaError::Superseded`].
+    /// Like `Attach`, but granted only if the volume's guest turn (the number of times it has been granted to a guest)
+    /// still has this value, so that a delayed request can't displace a newer guest. Otherwise fails with
+    /// [`MetaError::Superseded`].
     AttachFor(GuestTurn),
     /// Like [`Attach`](Self::Attach), but for a repair worker: granted only if no guest holds the volume.
     AttachForRepair,
@@ -287,13 +293,14 @@ pub enum MetaCall {
         /// Whether every in-sync replica of every group has all writes. If not, a repair worker must make the replicas
         /// equal.
         replicas_equal: bool,
-        /// Revision of the volume descriptor that all in-sync members have; zero if unknown.
+        /// Revision of the volume's descriptor (the copy of its name, size and settings that devices store) that all
+        /// in-sync replicas have; zero if unknown.
         revision: Revision,
-        /// Revision of the snapshot table that every in-sync replica has. `None` unless each replica is synced through
-        /// every snapshot's cut and has no pages left to remove.
+        /// Revision of the volume's table of snapshots that every in-sync replica has. `None` while any replica still
+        /// lacks writes that belong to a snapshot, or still has to remove data that no snapshot needs any more.
         table_revision: Option<TableRevision>,
-        /// The write number at which a snapshot would be cut now. The metadata servers use it to detect whether
-        /// anything was written.
+        /// The sequence number of the attachment's next write, which is where a snapshot taken now would end. The
+        /// metadata servers use it to detect whether the attachment wrote anything.
         next_write: Option<cairn_proto::ids::Seq>,
     },
     /// Commits a change to the volume's lineage (its snapshots and origin). Whether or not it is accepted, the response
@@ -304,8 +311,8 @@ pub enum MetaCall {
         /// The change to commit.
         amendment: Amendment,
     },
-    /// Reports to recovering metadata servers that this client holds the volume. The response is [`MetaReply::HolderRecorded`]
-    /// or [`MetaError::Superseded`].
+    /// Reports that this client holds the volume, to metadata servers that are rebuilding lost metadata. The response
+    /// is [`MetaReply::HolderRecorded`] or [`MetaError::Superseded`].
     ReportHolder(Box<HolderState>),
     /// Fetches the volume's current group configurations and device addresses. The response is at least as recent as
     /// the request.
@@ -322,7 +329,7 @@ pub enum MetaCall {
     /// Fetches the snapshots from which a clone or snapshot reads, with their locations. The response is
     /// [`MetaReply::Sources`].
     Sources {
-        /// The layer of the open snapshot; `None` if the volume itself is open.
+        /// The layer number that identifies the open snapshot within its volume; `None` if the volume itself is open.
         snapshot: Option<Layer>,
         /// Whether the driver must unwrap the keys of encrypted source snapshots. The core caches the keys.
         with_keys: bool,
@@ -347,13 +354,15 @@ pub struct HolderState {
     pub volume: VolumeReport,
 }
 
-/// A volume's descriptor, with the volume size recorded in it.
+/// A volume's descriptor (the signed record of its settings that devices store), together with the volume size recorded
+/// in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SizedDescriptor {
     /// The signed record of the volume's settings that devices store for metadata recovery. Only the metadata servers
     /// interpret it.
     pub descriptor: Descriptor,
-    /// The volume size in the descriptor. Writes beyond it wait for a newer descriptor.
+    /// The volume size recorded in the descriptor. After the volume grows, writes beyond this size wait until the
+    /// client has a newer descriptor.
     pub size: ByteSize,
 }
 
@@ -367,7 +376,8 @@ pub struct MetaResponse {
 }
 
 impl MetaCall {
-    /// Returns the guest turn on which an `AttachFor` request is conditional; `None` for other requests.
+    /// Returns the guest turn (the number of grants of the volume to guests) that must still be current for an
+    /// `AttachFor` request to succeed; `None` for other requests.
     pub fn turn(&self) -> Option<GuestTurn> {
         match self {
             MetaCall::AttachFor(turn) => Some(*turn),
@@ -375,11 +385,13 @@ impl MetaCall {
         }
     }
 
-    /// Returns whether this request asks for an attachment that can fence a guest.
+    /// Returns whether this request asks for an attachment, whose grant would fence the guest that currently uses the
+    /// volume.
     ///
     /// The driver cancels such a request when its volume is closed or issues another request. It checks for that
-    /// between looking up the volume and requesting the grant. *Why:* (1) A probe's request is delayed. (2) A guest of
-    /// the same client attaches. (3) The request arrives, and fences the guest for an attachment that is never used.
+    /// between looking up the volume and requesting the grant. *Why:* (1) The attach request made for a probe (a read
+    /// that must not disturb the holder) is delayed. (2) A guest of the same client attaches. (3) The request arrives,
+    /// and fences the guest for an attachment that is never used.
     pub fn may_fence(&self) -> bool {
         use MetaCall::{Attach, AttachFor, AttachFree, Renew};
         matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
@@ -396,20 +408,24 @@ impl MetaCall {
     }
 }
 
-/// The state of the chain of origins beyond the last snapshot that a clone or snapshot can read.
+/// Describes how a clone's chain of origins (its origin snapshot, that snapshot's origin, and so on) ends: either it is
+/// complete, or the next origin is unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChainEnd {
     /// The chain is complete: blocks that are in none of its snapshots read as zeroes.
     Complete,
-    /// An origin of this size has not yet been restored by a metadata recovery. Reads that need it wait.
+    /// The next origin snapshot, which has this size, is missing because a recovery of lost metadata has not restored
+    /// it yet. Reads that need its data wait.
     Missing(ByteSize),
-    /// An origin of this size is permanently lost. Reads that need it fail.
+    /// The next origin snapshot in the clone's chain, which has this size, is permanently lost. Reads that need its
+    /// data fail.
     Gone(ByteSize),
 }
 
 impl ChainEnd {
-    /// Builds the value from the size of the origin of the chain's last volume (`None` if it has none), and whether
-    /// that origin is permanently lost.
+    /// Determines how a clone's chain of origin snapshots ends. `origin_size` is the size of the origin that the
+    /// chain's last available volume refers to, or `None` if that volume is not a clone. `is_gone` says whether that
+    /// origin is permanently lost.
     pub fn of(origin_size: Option<ByteSize>, is_gone: bool) -> ChainEnd {
         match (origin_size, is_gone) {
             (None, _) => ChainEnd::Complete,
@@ -426,8 +442,8 @@ pub enum MetaReply {
     Attached {
         /// The attachment's generation and the capability that proves it to devices.
         grant: Grant,
-        /// The volume's descriptor as of the grant or later. For an encrypted volume it includes the key with which the
-        /// holder writes.
+        /// The volume's descriptor (the signed record of its settings), as of the grant or later. For an encrypted
+        /// volume it includes the key with which the holder writes.
         descriptor: SizedDescriptor,
         /// The volume's snapshots and origin, as of the grant or later.
         lineage: Box<Lineage>,
@@ -446,7 +462,8 @@ pub enum MetaReply {
         size: ByteSize,
         /// The write capability for the latest generation; `None` unless this client is the holder.
         capability: Option<Capability>,
-        /// The volume descriptor that records `size`; `None` unless this client is the holder.
+        /// The signed record of the volume's settings, including `size`, for the holder to store on the devices; `None`
+        /// unless this client is the holder.
         descriptor: Option<Descriptor>,
         /// The volume's snapshots and origin.
         lineage: Box<Lineage>,
@@ -457,13 +474,14 @@ pub enum MetaReply {
         /// Addresses and keys of the devices of the volume's groups.
         devices: Vec<DeviceEntry>,
     },
-    /// The volume's current holder; `None` if there is no holder that a probe must leave undisturbed.
+    /// Response to `Probe`: the client that holds the volume, and the data needed to read the volume without displacing
+    /// it. `None` if no client, or only a repair worker, holds the volume, so that the reader may attach it.
     Probed(Option<HeldVolume>),
     /// The snapshots from which a clone or snapshot reads.
     Sources {
         /// The open snapshot itself, if any, followed by its origins, nearest first.
         chain: Vec<Source>,
-        /// Whether the chain is complete, or continues with an origin that is unavailable.
+        /// Whether `chain` lists all origin snapshots of the clone, or stops at an origin that is unavailable.
         end: ChainEnd,
     },
     /// The outcome of each requested configuration change, in request order.
@@ -475,9 +493,11 @@ pub enum MetaReply {
 pub struct Source {
     /// The volume to which the snapshot belongs.
     pub volume: VolumeId,
-    /// The layer that identifies the snapshot within its volume.
+    /// The layer number, which identifies the snapshot within its volume. A layer holds the writes between two
+    /// snapshots.
     pub layer: Layer,
-    /// The snapshot's cut: the write version at which it was taken.
+    /// The snapshot's cut: the write version at which it was taken, which separates the writes that it includes from
+    /// later ones.
     pub cut: Version,
     /// Size of the snapshot's disk.
     pub size: ByteSize,
@@ -501,13 +521,13 @@ pub enum DiskKind {
     Plain,
     /// A clone: the volume had an origin snapshot when its description was fetched.
     Clone,
-    /// A snapshot, with its layer and its cut (the version at which it was taken). Read-only; has neither guests nor an
-    /// attachment.
+    /// A snapshot, with its layer (the number that identifies it within its volume) and its cut (the write version at
+    /// which it was taken). Read-only; has neither guests nor an attachment.
     Snapshot(Layer, Version),
 }
 
 impl DiskKind {
-    /// Returns the snapshot's layer; `None` for a volume or clone.
+    /// Returns the layer number that identifies the snapshot within its volume; `None` for a volume or clone.
     pub fn snapshot(self) -> Option<Layer> {
         match self {
             DiskKind::Snapshot(layer, _) => Some(layer),
@@ -521,8 +541,9 @@ impl DiskKind {
 pub struct HeldVolume {
     /// Generation of the holder's attachment, which is the latest one granted.
     pub generation: Generation,
-    /// The volume's writable layer according to the metadata servers. A device reads from its own head layer, which a
-    /// snapshot may have made newer. It refuses if its head is older, because it may have missed a rollback.
+    /// Number of the layer that receives the volume's writes, according to the metadata servers; each snapshot or
+    /// rollback starts a new layer. A device serves the read from its own newest layer, which may be newer after a
+    /// snapshot. A device whose newest layer is older refuses the read, because it may have missed a rollback.
     pub head: Layer,
     /// The signed capability that allows reading under the holder's generation.
     pub capability: Capability,
@@ -568,11 +589,13 @@ pub struct AttachmentReport {
     pub generation: Generation,
     /// Whether the holder is a repair worker.
     pub is_repair_worker: bool,
-    /// For a healthy volume, the hash that represents this report in the client's digest; otherwise 0.
+    /// For a healthy volume, a hash of this report; otherwise 0. While nothing changes, the client sends only the sum
+    /// of these hashes instead of repeating the reports.
     pub mark: u64,
-    /// Revision of the volume descriptor that the holder has.
+    /// Revision of the holder's copy of the volume descriptor (the signed record of the volume's name, size and
+    /// settings).
     pub revision: Revision,
-    /// Progress of flattening a clone, in bytes.
+    /// For a clone that is being flattened (filled with the data of its origin snapshot), the progress in bytes.
     pub flattened_bytes: u64,
     /// For each group, the progress of comparing its replicas, in percent.
     pub compared_percents: Vec<u8>,
@@ -600,7 +623,8 @@ pub enum WaitReason {
     Key,
     /// Too few replicas are reachable.
     Replicas,
-    /// The replicas are being compared or made equal.
+    /// The I/O waits while the client compares the volume's replicas and copies blocks between them until their content
+    /// is identical.
     Comparison {
         /// Progress of the replica comparison, in percent.
         percent: u8,
@@ -626,9 +650,11 @@ pub struct Advice {
     pub generation: Generation,
     /// Whether some group has a newer configuration than was reported, so that the holder should refetch them.
     pub should_refresh: bool,
-    /// Whether the metadata is being recovered, or the recovery has no record of this holder.
+    /// Whether the metadata servers are rebuilding lost metadata, or have done so without a record of this holder. The
+    /// holder must then report its attachment to them.
     pub recovering: bool,
-    /// The current revision of the volume's descriptor.
+    /// The current revision of the volume's descriptor (the signed record of its name, size and settings). A holder
+    /// with an older revision fetches the new one.
     pub revision: Revision,
 }
 
@@ -661,7 +687,7 @@ pub struct VolumeDescription {
     pub replicas: u8,
     /// The quorum settings of the volume's groups.
     pub quorums: Quorums,
-    /// The layer that receives new writes.
+    /// Number of the layer that receives new writes. A layer holds the writes between two snapshots.
     pub layer: Layer,
     /// Whether this is a plain volume, a clone or a snapshot.
     pub kind: DiskKind,
@@ -699,8 +725,9 @@ pub struct VolumeStatus {
     pub groups: Vec<GroupStatus>,
     /// Number of operations submitted and not yet replied to.
     pub operations: usize,
-    /// Number of operations waiting for a permit, the volume's admission control.
+    /// Number of operations that wait to be admitted, because the volume has reached its limit on operations or bytes
+    /// in flight, or its rate limit.
     pub waiting: usize,
-    /// Total size in bytes of the permits held by admitted operations.
+    /// Total payload bytes of the operations that have been admitted and are in flight.
     pub permit_bytes: u64,
 }

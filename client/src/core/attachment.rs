@@ -53,7 +53,8 @@ impl ClientCore {
         request
     }
 
-    /// Requests an attachment, which always gets a new generation (rule 1). The operations in `held` wait for it.
+    /// Asks the metadata servers for an attachment (the right to write the volume), which always gets a new generation
+    /// (rule 1). The operations in `held` wait until it is granted.
     pub(super) fn request_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
         let call = match self.volumes[&handle].is_repair {
             true => MetaCall::AttachForRepair,
@@ -274,9 +275,12 @@ impl ClientCore {
         }
     }
 
-    /// Replaces the attachment with a new one, as after a restart, if its coordinator has requested that. Called just
-    /// after a successful metadata response. Unless the guest is already waiting for the new attachment, all replicas
-    /// must be equal, so that the switch does not stall the guest. See DESIGN.md, "Write numbers".
+    /// Replaces the volume's attachment with a new one under a new generation, if the replication coordinator has
+    /// requested that. Called just after a successful metadata response.
+    ///
+    /// If the only reason is that write sequence numbers are running out, waits until all in-sync replicas are
+    /// reachable and have identical content, so that the switch does not stall the guest. See DESIGN.md, "Write
+    /// numbers".
     fn renew(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let call = match volume.is_repair {
@@ -307,7 +311,8 @@ impl ClientCore {
         self.request_attach_with(handle, call, VecDeque::new(), former);
     }
 
-    /// Ends the attachment but keeps its operations, which the volume layer restarts in the next phase.
+    /// Ends the volume's attachment without failing its unfinished operations. They are submitted again, to the next
+    /// attachment or as reads without an attachment.
     pub(super) fn leave_attachment(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.repeat();
@@ -542,8 +547,9 @@ impl ClientCore {
         self.detach(handle, generation, equal_at, reply);
     }
 
-    /// Notifies the metadata servers that the attachment `generation` has ended. `equal_at` is the descriptor's
-    /// revision if all replicas are equal, and `None` otherwise.
+    /// Notifies the metadata servers that the attachment `generation` has ended. `equal_at` is `None` if the replicas
+    /// may differ and so need a repair; otherwise it is the revision of the volume descriptor that they all have.
+    /// `reply` is the revision of the snapshot table that all replicas have applied, if any.
     fn detach(
         &mut self,
         handle: VolumeHandle,

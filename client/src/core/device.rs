@@ -29,8 +29,8 @@ pub(super) enum Link {
 /// A request that was sent to a device and awaits its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlight {
-    /// The volume and coordinator request id that receive the response; `None` for a ping or if the attachment has
-    /// ended.
+    /// The volume that sent the request and its replication coordinator's request id, used to route the response.
+    /// `None` for a ping, or if the volume's attachment has ended.
     pub(super) requester: Option<(VolumeHandle, RequestId)>,
     bytes: u64,
     pub(super) sent: Time,
@@ -50,18 +50,20 @@ pub(super) struct Device {
     /// Earliest time at which the device's address may be looked up again; `locating` is the backoff for these lookups.
     pub(super) locate_at: Time,
     pub(super) locating: Backoff,
-    /// The device's count of durable commits, from its last `Hello`.
+    /// Sequence number of the latest commit that the device has made durable, as reported in its last `Hello` message.
     pub(super) commit: CommitSeq,
     pub(super) recovered: CommitSeq,
     features: u64,
     limits: PeerLimits,
     in_flight: Map<Correlation, InFlight>,
     bytes_in_flight: u64,
-    /// Requests held back by the device's flow-control limits. The coordinators bound their number.
+    /// Requests that wait to be sent because the device's limit on requests or bytes in flight is reached. Each
+    /// volume's replication coordinator limits its outstanding requests, which bounds this queue.
     queue: VecDeque<(Option<(VolumeHandle, RequestId)>, Envelope)>,
     /// Start of the current period in which requests are in flight and no response has arrived.
     waiting_since: Option<Time>,
-    /// Whether a ping has already been due since the last response.
+    /// Whether a ping has been sent, or skipped for lack of a request slot, since the device's last response. Ensures
+    /// at most one ping per period without responses.
     pinged: bool,
     /// The last logged reason for a lost connection, kept to avoid duplicate log lines.
     pub(super) logged_reason: Option<String>,
@@ -151,8 +153,8 @@ impl Device {
         [connected, self.location_event()]
     }
 
-    /// Returns the event that gives coordinators this device's contact card, and whether it can fetch data directly
-    /// from other devices.
+    /// Returns the event that tells replication coordinators how other devices can reach this device (`card`, a signed
+    /// record of its addresses and keys), and whether it can fetch repair data directly from other devices.
     pub(super) fn location_event(&self) -> replication::Event {
         replication::Event::Located {
             device: self.id,

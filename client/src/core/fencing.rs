@@ -20,33 +20,38 @@ use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);
 
-/// The gates (guest access control) of all volumes. A gate outlives its open volume until the metadata servers have
-/// received the last guest's shutdown notice.
+/// The gates of all volumes. A gate is the state machine that decides which guest may use a volume. It outlives its
+/// open volume until the metadata servers have been notified that the last guest has shut down.
 #[derive(Default)]
 pub(super) struct Gates {
     by_id: BTreeMap<VolumeId, Entry>,
-    /// Gates that may have pending work and must be polled.
+    /// Volumes whose gate (the state machine that decides which guest may use the volume) has received input, and must
+    /// be polled for output.
     touched: BTreeSet<VolumeId>,
     pub(super) timers: Timers<VolumeId>,
-    /// First claim number for a new gate; higher than all claim numbers of dropped gates.
+    /// Number that a newly created per-volume gate gives its first claim (a request to the metadata servers to let a
+    /// guest use the volume). Higher than the numbers that earlier, dropped gates have used, so that numbers never
+    /// repeat.
     next_claim: ClaimNumber,
 }
 
 struct Entry {
     gate: Gate<Request>,
-    /// Handle of the open volume that this gate's guests use.
+    /// Handle of the open volume to which this entry's guests submit their I/O; `None` until a guest session has named
+    /// one.
     handle: Option<VolumeHandle>,
-    /// Closed volumes whose `Action::Closed` is deferred, so that the process does not exit before the guest's shutdown
-    /// notice is sent.
+    /// Closed volumes whose `Action::Closed` is deferred, so that the process does not exit before it has notified the
+    /// metadata servers that the guest has shut down.
     closed: Vec<VolumeHandle>,
-    /// The response to a guest's claim, held back until this attached volume has a descriptor that records the new
-    /// guest names.
+    /// The metadata servers' decision to let a guest use the volume, held back until the attached volume has fetched a
+    /// descriptor that names the new guest. Devices store the descriptor, so the change of guest then survives a loss
+    /// of the metadata.
     deferred_ruling: Option<(VolumeHandle, Ruling)>,
 }
 
 impl Gates {
-    /// Iterates over the volumes that have operations waiting at their gates, each with the time at which the wait
-    /// began.
+    /// Iterates over the volumes on which operations are waiting for the decision whether their guest may use the
+    /// volume. Yields each volume's id and the time at which the wait began.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (VolumeId, Time)> {
         let gates = self.by_id.iter();
         gates.filter_map(|(id, entry)| Some((*id, entry.gate.waits_since()?)))
@@ -56,7 +61,9 @@ impl Gates {
         self.by_id[&id].gate.is_orphaned(session)
     }
 
-    /// Returns [`Gate::device_turn`] of the volume's gate, if its guests use `handle`.
+    /// Returns the guest turn (the number of grants of the volume to guests) under which a block device is using volume
+    /// `id`; see [`Gate::device_turn`]. `None` if no block device is, or if the volume's guests use another handle than
+    /// `handle`.
     pub(super) fn device_turn(&self, id: VolumeId, handle: VolumeHandle) -> Option<GuestTurn> {
         self.by_id
             .get(&id)
@@ -65,7 +72,8 @@ impl Gates {
             .device_turn()
     }
 
-    /// Notifies the volume's gate that a write of `session` has completed.
+    /// Notifies the volume's gate (the state machine that decides which guest may use it) that a write of `session` has
+    /// completed. A new guest is served only after the former guest's writes have completed.
     pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
         if entry.gate.written(session) {
@@ -75,7 +83,8 @@ impl Gates {
 }
 
 impl ClientCore {
-    /// Returns [`Gate::takeover_state`] for `session`: the state needed to hand it over to a new process of the export.
+    /// Returns the state that a new export process needs to continue serving the guest session `session` on volume
+    /// `id`; see [`Gate::takeover_state`].
     pub(crate) fn takeover_state(&self, id: VolumeId, session: SessionId) -> Option<TakeoverState> {
         self.gates.by_id[&id].gate.takeover_state(session)
     }
@@ -152,8 +161,9 @@ impl ClientCore {
         true
     }
 
-    /// Delivers to the gate the claim response that was waiting for this volume's descriptor. If `is_described` is
-    /// false, the gate gets an error and retries the claim.
+    /// Delivers the metadata servers' decision to let a guest use the volume, if it was held back until the volume's
+    /// updated descriptor was fetched. If that fetch failed (`is_described` is false), delivers an error instead, so
+    /// that the guest's claim is retried.
     pub(super) fn release_ruling(&mut self, handle: VolumeHandle, is_described: bool) {
         let id = self.volumes[&handle].description.id;
         if let Some(entry) = self.gates.by_id.get_mut(&id)
@@ -168,7 +178,8 @@ impl ClientCore {
         }
     }
 
-    /// Passes a guest's operation through the volume's gate, which starts, queues or rejects it.
+    /// Passes a guest's operation through the volume's gate, which checks that this guest may use the volume, and
+    /// accordingly starts, queues or rejects the operation.
     pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
         let volume = self
             .volumes
@@ -208,7 +219,8 @@ impl ClientCore {
         self.submit(handle, op, request, need == RequiredAccess::Nothing);
     }
 
-    /// Calls `notify` on the volume's gate, if guests use this open volume. Returns whether they do.
+    /// Calls `notify` on the volume's gate (the state machine that decides which guest may use it), if guests use the
+    /// volume through `handle`. Returns whether they do.
     pub(super) fn notify_gate(&mut self, handle: VolumeHandle, notify: impl FnOnce(&mut Gate<Request>)) -> bool {
         let id = self.volumes[&handle].description.id;
         let Some(entry) = self
@@ -224,7 +236,8 @@ impl ClientCore {
         true
     }
 
-    /// Emits `Action::Closed` for a volume, deferring it while its gate has a claim in flight.
+    /// Emits `Action::Closed` for a volume. Defers the action while a request about the volume's guest is in flight to
+    /// the metadata servers, so that the process does not exit before that request completes.
     pub(super) fn report_closed(&mut self, id: VolumeId, volume: VolumeHandle) {
         match self.gates.by_id.get_mut(&id).filter(|entry| entry.gate.is_claiming()) {
             Some(entry) => entry.closed.push(volume),
@@ -240,7 +253,8 @@ impl ClientCore {
         }
     }
 
-    /// Executes the pending effects of all touched gates.
+    /// Polls each gate (the per-volume state machine that decides which guest is served) that has received input, and
+    /// executes its outputs, such as starting or failing operations.
     #[inline]
     pub(super) fn run_gates(&mut self) {
         // This is called often, and the set is nearly always empty.

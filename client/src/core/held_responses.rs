@@ -12,16 +12,19 @@ use cairn_proto::ids::{DeviceId, GroupIndex};
 use cairn_proto::message::{FailureKind, Joined, Message};
 use cairn_proto::replication::Event;
 
-/// Device responses that are held back until the volume's existence is confirmed. The coordinator sees these devices as
-/// unresponsive, so the buffer is bounded by its requests in flight.
+/// Responses from devices that have lost a replica, held back until the metadata servers confirm that the volume has
+/// not been deleted. The replication coordinator gets no response from these devices meanwhile, so its limit on
+/// requests in flight bounds the buffer.
 #[derive(Default)]
 pub(super) struct HeldResponses {
     devices: BTreeSet<DeviceId>,
     responses: Vec<(DeviceId, Event)>,
-    /// Replicas for which a `Joined` response has arrived during this attachment.
+    /// Replicas whose device has answered a request to join the group (with `Joined`) during this attachment. If such a
+    /// replica is later reported as newly created, the device has lost it in between.
     seen: BTreeSet<(DeviceId, GroupIndex)>,
-    /// Replicas that a device has recreated, but whose `Joined` response was discarded because the connection ended
-    /// first. The device reports a recreation only once.
+    /// Replicas that a device has created again after losing them, but whose `Joined` response saying so was discarded
+    /// because the connection ended. The device reports the creation only once, so it is added to the next `Joined`
+    /// response.
     recreated: BTreeSet<(DeviceId, GroupIndex)>,
 }
 

@@ -22,15 +22,17 @@ use super::api::{GroupConfig, MemberRole, Notice, SizedDescriptor, VolumeHandle}
 use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
-/// The capabilities (signed access tokens for devices) of an attachment, and the writes that wait for a larger one.
+/// The capabilities (signed access tokens for devices) of an attachment. A capability covers only the volume's size at
+/// the time it was issued, so this also queues writes to a newly grown part until a new capability arrives.
 pub(super) struct Capabilities {
     /// One capability per client key, newest first. Never empty.
     by_key: VecDeque<Capability>,
-    /// The volume size recorded in the descriptor. May lag behind `size`, the size that guests see.
+    /// The volume size recorded in the descriptor (the record of volume settings that devices store). After a resize it
+    /// may lag behind `size`, the size that guests see.
     pub(super) descriptor_size: ByteSize,
     size: ByteSize,
-    /// Writes beyond the size covered by the newest capability or the descriptor. The volume layer's permits bound
-    /// their number.
+    /// Writes to a newly grown part of the volume, which wait for a capability and a volume descriptor that cover the
+    /// new size. The volume's limit on operations in flight bounds their number.
     waiting: Vec<(OpToken, Operation)>,
     /// Whether the newest capability was signed by the root key that is being retired.
     has_old_root: bool,
@@ -47,7 +49,9 @@ impl Capabilities {
         }
     }
 
-    /// Returns whether a write to `range` must wait for a larger capability (rule 50) or descriptor (rule 63).
+    /// Returns whether a write to `range` must wait because the volume has grown, and the range lies beyond the size
+    /// covered by the capability (the access token that devices check, rule 50) or by the volume descriptor that
+    /// devices store (rule 63).
     fn is_beyond(&self, range: BlockRange) -> bool {
         let end = || (range.volume_block(0) + u64::from(range.count())) * BLOCK_BYTES as u64;
         range.chunk().0 >= self.newest().chunks || (self.size > self.descriptor_size && end() > self.descriptor_size.0)
@@ -74,8 +78,9 @@ pub(super) struct Rotation {
     pub(super) is_revoked: bool,
     /// Time of the next rotation step; `None` once all connections and attachments use the newest key.
     pub(super) tick_at: Option<Time>,
-    /// The device whose connection was replaced last, and the deadline for it to catch up before the next connection is
-    /// replaced.
+    /// During a rotation of the client's key, the device whose connection was most recently reopened with the new key,
+    /// and the deadline for its replicas to catch up on missed writes. The next connection is replaced once they have,
+    /// or at the deadline.
     replaced: Option<(DeviceId, Time)>,
 }
 
@@ -86,8 +91,8 @@ impl Rotation {
 }
 
 impl Attachment {
-    /// Submits an operation to the coordinator. A write that devices would refuse is queued until a larger capability
-    /// arrives.
+    /// Submits an operation to the replication coordinator. A write to a newly grown part of the volume, which devices
+    /// would still refuse, is queued until a capability (access token) for the new size arrives.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
         // A check whether blocks are blank is the first step of a write, so it waits too.
@@ -165,8 +170,9 @@ impl ClientCore {
         }
     }
 
-    /// Requests a new capability if the volume's current one covers too few chunks, or has an old key or root. Returns
-    /// whether one is needed.
+    /// Schedules a request for a new capability (the volume's access token for devices) if the current one does not
+    /// cover the volume's size, was issued for an old client key, or was signed by a retiring root key. Returns whether
+    /// a new one is needed.
     pub(super) fn want_capability(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
@@ -195,8 +201,9 @@ impl ClientCore {
         is_wanted
     }
 
-    /// Handles the grant-related part of a refresh response. `seen` is the volume's latest generation; `capability` and
-    /// `descriptor_size` are present only if this client is the holder.
+    /// Takes the capability (access token) and volume descriptor from the metadata servers' response to a refresh, and
+    /// ends the attachment if the response shows that this client has lost the volume. `seen` is the volume's latest
+    /// generation. `capability` and `described` are present only if this client is still the holder.
     pub(super) fn handle_refreshed_grant(
         &mut self,
         handle: VolumeHandle,
@@ -244,8 +251,9 @@ impl ClientCore {
         self.attachments().filter(move |user| user.devices.contains(&device))
     }
 
-    /// Returns the key for a new connection to `device`: an old key as long as some attachment that uses the device has
-    /// no newer capability.
+    /// Returns the client key with which to open a new connection to `device`. All volumes share that connection, so
+    /// during a key rotation this is the old key until every attachment that uses the device has a capability (access
+    /// token) for the new one.
     pub(super) fn key_for(&self, device: DeviceId) -> Option<Fingerprint> {
         let keys = self.users(device).map(|user| user.capabilities.newest().key);
         keys.max_by_key(|key| self.rotation.is_old(*key))

@@ -14,7 +14,8 @@ use super::limits::{TRIPS_EXACT, TRIPS_THINNING};
 /// Accumulated latency statistics of one volume, by device and by stage.
 #[derive(Debug, Default)]
 pub struct LatencyStats {
-    /// Latency totals of the responses that completed an operation: index 0 for reads, 1 for writes.
+    /// Latency totals of the device responses that operations waited for, such as the response that completed a write's
+    /// quorum: index 0 for reads, 1 for writes.
     pub(crate) awaited: [CompletionLatency; 2],
     /// Total time spent waiting for the volume's rate limit, in microseconds: index 0 for reads, 1 for writes.
     pub(crate) limited_us: [u64; 2],
@@ -47,7 +48,8 @@ struct LatencySample {
     device: DeviceId,
     responded_at: Time,
     is_write: bool,
-    /// Sampling weight: the number of responses that this sample represents.
+    /// Number of device responses that this latency sample stands for; greater than 1 when only a fraction of the
+    /// responses is timed.
     weight: u64,
     stages_us: [u64; 4],
 }

@@ -7,10 +7,11 @@ use cairn_proto::replication::ReplicationLimits;
 use super::pace::PaceLimits;
 use crate::volume::limits::VolumeLimits;
 
-/// Number of device responses per volume and load report that are all timed, before sampling begins.
+/// Number of device responses of a volume that are all timed for latency statistics in each reporting period. Beyond
+/// this number, only a sample is timed.
 pub const TRIPS_EXACT: u64 = 512;
-/// Sampling rate after the first `TRIPS_EXACT` responses: one in this many is timed. A prime, so that it rarely aligns
-/// with a periodic I/O pattern.
+/// Sampling rate for latency statistics: after a volume's first `TRIPS_EXACT` device responses in a reporting period,
+/// one in this many is timed. A prime, so that it rarely aligns with a periodic I/O pattern.
 pub const TRIPS_THINNING: u64 = 13;
 
 /// Timeouts and resource limits of the client core. Tests can set them very low.
@@ -33,8 +34,9 @@ pub struct CoreLimits {
     pub refresh_interval_max: Duration,
     /// Timeout for closing a volume gracefully. After it, the volume is closed immediately.
     pub close_timeout: Duration,
-    /// Time for which releasing a volume waits for replicas that have not acknowledged the last writes. Waiting avoids
-    /// a repair after the release.
+    /// Maximum time for which the release of a volume waits for replicas that have not yet acknowledged the last
+    /// writes. If they do so in time, all replicas are known to be identical, and no repair is needed after the
+    /// release.
     pub equal_replicas_timeout: Duration,
     /// Interval between status reports of an attached volume to the metadata servers, while any of its groups is
     /// unhealthy.
@@ -91,7 +93,8 @@ impl Default for CoreLimits {
 pub struct SnapshotLimits {
     /// Capacity of the cache for data of clones' origin snapshots, in bytes.
     pub cache_bytes: u64,
-    /// Maximum number of cached bitmaps of written blocks. Each covers one chunk and takes 2 KiB.
+    /// Maximum number of cached bitmaps that record which blocks a clone or snapshot has written, and so where a read
+    /// must go. Each covers one chunk and takes 2 KiB.
     pub maps_max: usize,
     /// Maximum number of snapshot requests in flight per device; at least 1.
     pub requests_max: usize,
@@ -102,7 +105,8 @@ pub struct SnapshotLimits {
 /// Time for which a closing volume waits for an attachment that it has already requested, in order to release it.
 pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of written-block bitmaps that one clone loads concurrently.
+/// Maximum number of per-chunk bitmaps that one clone loads from devices at the same time. A bitmap records which
+/// blocks have been written, and so whether a read goes to the clone or to its origin snapshot.
 pub const MAP_FILLS_MAX: usize = 4;
 /// Delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads wait
 /// [`SNAPSHOT_TIMEOUT`].
@@ -118,9 +122,10 @@ const _: () = assert!(2 * VolumeLimits::DEFAULT.pieces_max + MAP_FILLS_MAX <= Re
 
 /// Interval at which a probe (a read without an attachment) retries failed steps.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a device may leave a probe's request unanswered before its connection is reopened.
+/// Time for which a device may leave a request of a probe (a read without an attachment) unanswered before its
+/// connection is reopened.
 pub const PROBE_SILENCE: Duration = Duration::from_secs(3);
-/// Maximum number of probe reads in flight per device.
+/// Maximum number of reads that a probe (a reader of a volume that another client holds) has in flight per device.
 pub const PROBE_REQUESTS_MAX: u32 = 64;
 
 // A restarted device answers no seal for the duration of a read grant.
@@ -132,8 +137,8 @@ pub const REPORTS_MAX: usize = 16;
 /// Maximum total number of groups in one status report.
 pub const REPORTED_GROUPS_MAX: usize = 2 * cairn_proto::limits::GROUPS_PER_VOLUME_MAX as usize;
 
-/// Maximum number of its own keys that a client keeps, including the newest. An attachment keeps one capability for
-/// each.
+/// Maximum number of its own authentication keys that a client keeps across key rotations, including the newest. An
+/// attachment keeps one capability (access token for devices) for each key.
 pub const OWN_KEYS_MAX: usize = 4;
 /// Interval at which a key rotation checks whether it can replace the next connection.
 pub const ROTATION_TICK: Duration = Duration::from_millis(50);
@@ -141,12 +146,12 @@ pub const ROTATION_TICK: Duration = Duration::from_millis(50);
 /// connection.
 pub const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which a holder repeats its report during a metadata recovery, in case another recovery has begun
-/// unnoticed.
+/// Interval at which a client repeats its report that it holds a volume, while the metadata servers are recovering lost
+/// metadata. Repeated because a further recovery may have begun unnoticed and lost the earlier report.
 pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Delay before reporting to the metadata servers that a group's replicas have been compared. Groups that finish within
-/// it share one report.
+/// Delay between a group becoming ready to serve I/O, after its replicas were compared, and the status report to the
+/// metadata servers. Groups that become ready within this delay share one report.
 pub const REPORT_SOON: Duration = Duration::from_millis(50);
 /// Age at which a guest's pending operation is reported to the metadata servers as stalled (promise 9).
 pub const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(5);

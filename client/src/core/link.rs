@@ -238,8 +238,8 @@ impl ClientCore {
         self.notify_volumes(id, &replication::Event::Unreachable { device: id });
     }
 
-    /// Drops the connection to a device, logging `message` as the reason. The client reconnects after a backoff, at the
-    /// latest known address.
+    /// Drops the connection to a device and logs `reason`. If `close` is set, also tells the driver to close the
+    /// socket. The client reconnects after a backoff, at the latest known address.
     pub(super) fn drop_link(&mut self, id: DeviceId, reason: &str, close: bool) {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let was_up = device.is_up();

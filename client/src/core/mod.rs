@@ -97,7 +97,7 @@ pub struct ClientCore {
     next_conn: u64,
     next_meta_request: u64,
     next_correlation: u64,
-    /// Volumes that may have pending work and must be polled.
+    /// Queue of the volumes that an event or timer has affected, and that must be polled for new output.
     touched: WorkQueue<VolumeHandle>,
     /// The next deadline of each volume.
     timers: Timers<VolumeHandle>,
@@ -107,7 +107,8 @@ pub struct ClientCore {
     rotation: keys::Rotation,
     waits: waits::StallMonitor,
     digests: report::Digests,
-    /// Counter returned by [`ClientCore::take_written_back_blocks`].
+    /// Number of blocks that reads have rewritten to the replicas to make their result final, since the last call of
+    /// [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
     /// Signed record of the highest cluster incarnation known to this client. The incarnation rises with each metadata
     /// recovery.
@@ -305,8 +306,9 @@ impl ClientCore {
             .sum()
     }
 
-    /// Returns and resets the number of blocks written back by reads served before the replicas were compared (rule
-    /// 70). The count is updated with each status report.
+    /// Returns and resets the number of blocks that reads have written back to the replicas. A read that is served
+    /// before the replicas have been compared does this, so that later reads can't return older data (rule 70). The
+    /// count is updated with each status report.
     pub fn take_written_back_blocks(&mut self) -> u64 {
         std::mem::take(&mut self.written_back_blocks)
     }
@@ -343,7 +345,8 @@ impl ClientCore {
         });
     }
 
-    /// Polls the components of each touched volume and routes their outputs, until none has work left.
+    /// Polls each volume that recent events have affected (the `touched` queue) and routes its outputs, until no volume
+    /// has work left.
     fn run_touched(&mut self) {
         self.run_volumes();
         while self.step_snapshots() {
@@ -384,7 +387,8 @@ impl ClientCore {
         }
     }
 
-    /// Routes one pending output of the volume's components. Returns `false` if there was none.
+    /// Takes one pending output from the volume's state machines (clone resolver, volume layer, probe or replication
+    /// coordinator) and routes it to its receiver. Returns `false` if there was none.
     fn step(&mut self, handle: VolumeHandle) -> bool {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;

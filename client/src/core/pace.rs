@@ -66,9 +66,10 @@ enum GovernorState {
     Unlimited,
     /// Copies are paused, and the last ones are still in flight. Holds the number of intervals waited so far.
     Pause(u32),
-    /// Copies are paused and none is in flight, so this interval measures the baseline guest latency.
+    /// Repair copies are paused and none is in flight, so this interval measures the latency that guests see without
+    /// copies.
     Measure,
-    /// Copies have been running for this many intervals.
+    /// Repair copies are running at a limited rate. Holds the number of intervals since their last pause.
     Run(u32),
 }
 

@@ -36,10 +36,11 @@ pub(super) enum Phase {
     Gone(String),
 }
 
-/// The state of a volume that is read by probes, without taking it from its holder.
+/// The state of a volume that is served by probes: reads that do not attach the volume, and so leave it with the client
+/// that holds it.
 pub(super) struct ProbeState {
     pub(super) probe: Probe,
-    /// The probe's metadata request in flight, if any.
+    /// Id of the metadata request that is in flight on behalf of reads without an attachment (probes), if any.
     pub(super) meta_request: Option<MetaRequestId>,
 }
 
@@ -50,10 +51,12 @@ pub(super) struct PendingAttach {
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
-    /// For a renewal, the previous attachment. Kept because a metadata recovery may lose the record of the holder
-    /// between the two attachments.
+    /// If this request renews an attachment, the state of the previous attachment. It is reported to the metadata
+    /// servers as proof of ownership, if a recovery of lost metadata has dropped their record of the holder in the
+    /// meantime.
     pub(super) former: Option<Box<HolderState>>,
-    /// Operations waiting for the attachment. The volume layer's permits bound their number.
+    /// Operations waiting for the attachment to be granted. The volume's limit on operations in flight bounds their
+    /// number.
     pub(super) held: VecDeque<(OpToken, Operation)>,
 }
 
@@ -66,7 +69,8 @@ pub(super) struct Attachment {
     /// The coordinator's metadata request in flight, if any.
     pub(super) meta_request: Option<MetaRequestId>,
     pub(super) refresh: Refresh,
-    /// Device responses held back until the metadata servers confirm that the volume exists.
+    /// Responses from devices that have lost a replica, held back until the metadata servers confirm that the volume
+    /// has not been deleted.
     pub(super) held_responses: HeldResponses,
     /// Whether the coordinator has requested that a new attachment replace this one.
     pub(super) wants_renewal: bool,
@@ -92,11 +96,13 @@ pub(super) struct ReportState {
     pub(super) next_at: Time,
     /// Time at which the last report was sent.
     pub(super) last_at: Option<Time>,
-    /// The hash that represents the last report in the client's digest; 0 if the volume was unhealthy.
+    /// Hash of the volume's last status report; 0 if the volume was unhealthy. The client sends the sum of these hashes
+    /// to the metadata servers instead of repeating unchanged reports.
     pub(super) mark: u64,
     /// Time since which all groups have been healthy.
     pub(super) healthy_since: Option<Time>,
-    /// Number of blocks written back by early reads (rule 70), as of the last report.
+    /// Total number of blocks, as of the last status report, that reads have written back to the replicas. A read
+    /// served before the replicas were compared does that so that later reads can't return older data (rule 70).
     pub(super) written_back_blocks: u64,
 }
 
@@ -116,8 +122,8 @@ pub(super) enum Requester {
 }
 
 impl Phase {
-    /// Returns the component that issued the request `handle_response`, and marks the request as no longer in flight. `None`
-    /// if it is not this phase's request.
+    /// Returns the component that issued the metadata request `completed`, and marks the request as no longer in
+    /// flight. `None` if the request does not belong to this attachment phase.
     pub(super) fn take_request(&mut self, completed: MetaRequestId) -> Option<Requester> {
         let take = |request: &mut Option<MetaRequestId>, requester| {
             request.take_if(|request| *request == completed).map(|_| requester)
@@ -205,15 +211,15 @@ impl Attachment {
         ])
     }
 
-    /// Returns whether every group is healthy: it has `replicas` in-sync, equal replicas, and no member is being
-    /// filled.
+    /// Returns whether every group is healthy: it has `replicas` in-sync replicas with identical content, and no new
+    /// replica is still being copied.
     pub(super) fn is_healthy(&self, replicas: u8) -> bool {
         let mut groups = self.coordinator.status().into_iter();
         groups.all(|group| is_healthy(&group, replicas.into()))
     }
 
-    /// Returns whether a new attachment could serve I/O almost immediately: all groups are serving, and their in-sync
-    /// replicas are equal and reachable.
+    /// Returns whether a new attachment that replaces this one could serve I/O almost immediately: all groups are
+    /// serving, and their in-sync replicas are reachable and have identical content.
     pub(super) fn can_renew_at_once(&self) -> bool {
         let is_even = |group: &GroupStatus| {
             is_served(group) && !group.changing && in_sync(group).all(|member| member.joined && member.complete)
@@ -221,13 +227,15 @@ impl Attachment {
         self.coordinator.status().iter().all(is_even)
     }
 
-    /// Returns whether the in-sync replicas of every group are equal, so that no repair is needed after the release.
+    /// Returns whether the in-sync replicas of every group have identical content, so that no repair is needed after
+    /// the volume is released.
     pub(super) fn has_equal_replicas(&self) -> bool {
         self.coordinator.status().iter().all(has_equal_replicas)
     }
 
-    /// Returns whether a short wait will make `has_equal_replicas` true and get the latest snapshot table to all
-    /// replicas: all groups are serving, all in-sync members are reachable, and only responses are outstanding.
+    /// Returns whether the release of the volume should wait briefly for its replicas. That is the case if some in-sync
+    /// replica has not yet acknowledged the last writes or the latest table of snapshots, while all groups are serving
+    /// and all in-sync replicas are reachable.
     pub(super) fn awaits_equal_replicas(&self) -> bool {
         let status = self.coordinator.status();
         let is_up = |group: &GroupStatus| is_served(group) && in_sync(group).all(|member| member.joined);
@@ -244,17 +252,17 @@ fn in_sync(group: &GroupStatus) -> impl Iterator<Item = &MemberStatus> {
     group.members.iter().filter(|member| member.role == MemberRole::InSync)
 }
 
-/// Returns whether the in-sync replicas of a group are equal, and no request to them is in flight.
+/// Returns whether the in-sync replicas of a group have identical content, and no request to them is in flight.
 ///
-/// A damaged block counts as missing if another replica has it. A block damaged on all replicas can't be repaired, and
-/// stays damaged until it is overwritten.
+/// A block that is damaged on one replica counts as a difference if another replica has it. A block damaged on all
+/// replicas can't be repaired, and stays damaged until it is overwritten.
 fn has_equal_replicas(group: &GroupStatus) -> bool {
     let is_equal = |member: &MemberStatus| member.complete && member.joined && member.lacking_blocks == 0;
     is_served(group) && !group.changing && in_sync(group).all(|member| is_equal(member) && member.outstanding == 0)
 }
 
-/// Returns whether a group is healthy: it has at least `replicas` in-sync, equal replicas, and no member is being
-/// filled.
+/// Returns whether a group is healthy: it has at least `replicas` in-sync replicas with identical, undamaged content,
+/// and no new replica is still being copied.
 fn is_healthy(group: &GroupStatus, replicas: usize) -> bool {
     let is_sound = |member: &MemberStatus| {
         let equal = member.complete && member.joined && member.damaged_blocks == 0;

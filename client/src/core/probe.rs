@@ -18,7 +18,8 @@ use cairn_proto::time::Time;
 use super::api::{DeviceEntry, HeldVolume};
 use super::limits::{PROBE_INTERVAL, PROBE_REQUESTS_MAX, PROBE_SILENCE};
 
-/// Request id of the `Seal` message. Reads use higher ids.
+/// Request id reserved for the `Seal` message, with which a probe makes a restarted device serve the holder's
+/// generation again. Read requests use higher ids.
 const SEAL: u64 = 0;
 
 /// An action that the probe state machine asks the client core to perform.
@@ -26,7 +27,8 @@ const SEAL: u64 = 0;
 pub(super) enum ProbeAction {
     /// Query the metadata servers for the volume's holder. At most one query is in flight.
     QueryHolder,
-    /// Connect to the device at one of its addresses, presenting the holder's capability.
+    /// Connect to the device at one of its addresses, presenting the capability (access token) that allows reading
+    /// under the current holder's generation.
     Connect(DeviceEntry),
     /// Close the connection to a device.
     Disconnect(DeviceId),
@@ -34,8 +36,8 @@ pub(super) enum ProbeAction {
     Send(DeviceId, u64, Message),
     /// Complete an operation with this result.
     Done(OpToken, Result<Outcome, OpError>),
-    /// Attach the volume, provided that still no other client holds it. Counts as the metadata query in flight. Probing
-    /// ends if the attachment is granted.
+    /// Attach the volume instead of reading it without an attachment, provided that there is still no other holder.
+    /// Until it is answered, no other metadata query is sent. Probing ends if the attachment is granted.
     Attach,
 }
 
@@ -67,8 +69,9 @@ struct ProbeRead {
     blocks: Vec<Block>,
     /// The devices that could read all blocks, and the newest block versions among their responses.
     intact: (BTreeSet<DeviceId>, Vec<Block>),
-    /// The value of `Probe::queries_sent` when the last required device response arrived. The response to a later metadata
-    /// query confirms that the data is current.
+    /// Number of metadata queries that had been sent (`Probe::queries_sent`) when this read got its last required
+    /// device response; `None` until then. The read completes only after a later query shows that the volume's holder
+    /// and replicas are unchanged, which proves that the data is current.
     complete: Option<u64>,
 }
 
@@ -91,8 +94,8 @@ enum ReadState {
     Waiting,
     /// The device failed the request, which is retried later.
     Refused,
-    /// The device has no replica of the group. That is true of every member if the holder died before creating any;
-    /// otherwise it counts as a refusal.
+    /// The device has no replica of the group. If all members say so, the holder died before creating any replica, and
+    /// the blocks read as unwritten. Otherwise this is treated like `Refused`, and retried.
     Empty,
     Responded,
 }
@@ -101,7 +104,8 @@ enum ReadState {
 struct Peer {
     /// Whether the `Hello` handshake is complete.
     is_up: bool,
-    /// Whether a `Seal` request for the holder's generation is in flight.
+    /// Whether a `Seal` request is in flight to this device. It asks a restarted device to serve the current holder's
+    /// generation again, without which the device refuses reads.
     is_sealing: bool,
     outstanding: u32,
     /// Time of the device's last response, or of the first request after an idle period. Used to detect an unresponsive
@@ -248,7 +252,9 @@ impl Probe {
         self.reads.insert(self.last_read, read);
     }
 
-    /// Handles the response to the holder query. `held` is `None` if no other client holds the volume.
+    /// Handles the metadata servers' response to the query for the volume's current holder, and completes the reads
+    /// that it confirms as current. `held` is `None` if no other client holds the volume; an attachment is then
+    /// requested.
     pub(super) fn handle_holder(&mut self, now: Time, held: Option<HeldVolume>) {
         self.is_querying = false;
         let Some(held) = held else {

@@ -15,8 +15,9 @@ use super::phase::{Phase, ProbeState};
 use super::probe::{Probe, ProbeAction};
 
 impl ClientCore {
-    /// Selects probing or attaching after the volume has accepted an operation. The first operation that is not a probe
-    /// attaches the volume, and the attachment takes over all pending probes.
+    /// Decides, after the volume has accepted an operation, whether to attach the volume or to serve it by probes
+    /// (reads that leave it with its current holder). The first operation that is not a probe attaches the volume, and
+    /// the attachment takes over all pending probes.
     pub(super) fn choose_phase(&mut self, handle: VolumeHandle, is_probe: bool) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.only_probes &= is_probe;
@@ -44,7 +45,8 @@ impl ClientCore {
         self.request_attach(handle, held);
     }
 
-    /// Stops probing, and returns the pending operations so that an attachment can perform them.
+    /// Stops reading the volume without an attachment (probing), and returns the pending operations so that an
+    /// attachment can perform them.
     fn stop_probing(&mut self, handle: VolumeHandle) -> VecDeque<(OpToken, Operation)> {
         let probe = self.probe(handle).expect("the caller checked the phase");
         let held = probe.take_operations().collect();
@@ -52,13 +54,15 @@ impl ClientCore {
         held
     }
 
-    /// Returns to probing after another client has taken over a volume that was attached here only to serve probes.
+    /// Goes back to reading the volume without an attachment (probing), after another client has taken it over. Used if
+    /// this client had attached the volume only to serve such reads.
     pub(super) fn probe_again(&mut self, handle: VolumeHandle) {
         self.leave_attachment(handle);
         self.choose_phase(handle, true);
     }
 
-    /// Closes the probe connections whose volume and device match the predicate `which`.
+    /// Closes the connections used for probes (reads without an attachment) whose volume and device match the predicate
+    /// `which`.
     pub(super) fn close_probes(&mut self, which: impl Fn(VolumeHandle, DeviceId) -> bool) {
         self.probes.retain(|conn, (volume, device)| {
             let is_over = which(*volume, *device);
@@ -116,7 +120,8 @@ impl ClientCore {
         }
     }
 
-    /// Handles the response to a probe's metadata request, or its failure.
+    /// Handles the response to a metadata request made for a probe (a read without an attachment), or the failure of
+    /// that request.
     pub(super) fn handle_probe_reply(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let Some(probe) = self.probe(handle) else { return };
@@ -153,8 +158,9 @@ impl ClientCore {
         }
     }
 
-    /// Sends the `Hello` on a probe's new connection. It carries the holder's capability, as when one device reads from
-    /// another.
+    /// Sends the `Hello` message on a new connection for probes (reads without an attachment). It carries a read
+    /// capability for the current holder's generation, like the `Hello` of a device that reads from another device for
+    /// a repair.
     pub(super) fn send_probe_hello(&mut self, conn: ConnId) {
         let Some((handle, device)) = self.probes.get(&conn).copied() else {
             return;

@@ -64,21 +64,24 @@ impl Attachment {
 }
 
 impl ClientCore {
-    /// Returns the highest cluster incarnation known to this client; zero if none.
+    /// Returns the highest cluster incarnation (a number that rises with each recovery of lost metadata) known to this
+    /// client; zero if none.
     pub(super) fn incarnation(&self) -> ClusterIncarnation {
         self.card.as_ref().map(IncarnationCard::incarnation).unwrap_or_default()
     }
 
-    /// Passes an incarnation card received from a device to the driver for verification, if it is newer than the known
-    /// one.
+    /// Handles a device's signed statement (`card`) of the cluster incarnation, a number that rises with each recovery
+    /// of lost metadata. If the incarnation is higher than the known one, passes the card to the driver for
+    /// verification.
     pub(super) fn handle_card(&mut self, card: &IncarnationCard) {
         if card.incarnation() > self.incarnation() {
             self.actions.push_back(Action::Incarnation(card.clone()));
         }
     }
 
-    /// Adopts a higher cluster incarnation: forwards its card to all connected devices, and makes older attachments
-    /// refresh at once.
+    /// Adopts the cluster incarnation in the verified statement `card` if it is higher than the known one, which means
+    /// that lost metadata has been recovered. Forwards the card to all connected devices, and makes attachments from
+    /// before the recovery refetch their metadata at once.
     pub(super) fn adopt_incarnation(&mut self, card: IncarnationCard) {
         let incarnation = card.incarnation();
         if incarnation <= self.incarnation() {
@@ -100,7 +103,8 @@ impl ClientCore {
         }
     }
 
-    /// Sends the highest known incarnation card on the connections `to`.
+    /// Sends the signed statement (card) of the highest known cluster incarnation on the connections `to`, so that the
+    /// devices learn of a recovery of lost metadata.
     pub(super) fn send_card(&mut self, to: Vec<ConnId>) {
         if let Some(card) = self.card.clone().filter(|_| !to.is_empty()) {
             let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
@@ -111,8 +115,9 @@ impl ClientCore {
         }
     }
 
-    /// Converts responses that say nothing about the volume into `Unreachable`: those from servers replaced by a
-    /// recovery, and "unknown key" errors unless the key is revoked.
+    /// Converts two kinds of metadata response into `Unreachable`, so that they are retried: responses from old servers
+    /// that a recovery of lost metadata has replaced, and "unknown key" errors, since a recovery may have lost the
+    /// client's key. If the key is revoked, that error becomes a refusal instead.
     pub(super) fn filter_stale_reply(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
         match result {
             Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => Err(
@@ -125,10 +130,11 @@ impl ClientCore {
     }
 }
 
-/// Returns the cluster incarnation that produced `reply`, if the reply contains group configurations.
+/// Returns the cluster incarnation (a number that rises with each recovery of lost metadata) of the servers that sent
+/// `reply`, if the reply contains group configurations. Replies from an older incarnation are discarded.
 ///
-/// A grant is accepted from any incarnation, so it gives `None`: the holder must report the grant, or the recovery
-/// would not let the client renew it.
+/// Returns `None` for the grant of an attachment, so that it is never discarded. The holder must report such a grant to
+/// the recovered servers, or they would not let it renew the attachment.
 fn incarnation_of(reply: &MetaReply) -> Option<ClusterIncarnation> {
     let config = match reply {
         MetaReply::Refreshed { groups, .. } => groups.first()?,

@@ -14,13 +14,15 @@ use super::phase::Phase;
 use super::volume::Volume;
 use super::waits::compared_percent;
 
-/// The state of the digest: one checksum that replaces the reports of all healthy volumes, as long as the metadata
-/// servers confirm it (rule H2).
+/// Tracks the digest: one checksum over the status reports of all healthy volumes. As long as the metadata servers
+/// confirm that it matches their records, the client sends it instead of repeating the reports (rule H2).
 #[derive(Debug, Default)]
 pub(super) struct Digests {
-    /// The last digest sent, and the time at which it was sent.
+    /// The checksum over all healthy volumes' status reports that was last sent to the metadata servers, and the time
+    /// at which it was sent.
     sent: (u64, Time),
-    /// Send time of the digest that the metadata servers confirmed last; `None` after a mismatch.
+    /// Time at which the client sent the latest checksum of its status reports that the metadata servers confirmed as
+    /// matching their records; `None` after a mismatch.
     confirmed: Option<Time>,
 }
 

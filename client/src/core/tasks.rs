@@ -10,8 +10,9 @@ use super::api::{Encryption, GroupConfig, Lineage, VolumeHandle};
 use super::volume::Volume;
 
 impl Volume {
-    /// Returns `lineage` without the work that this holder can't do: a repair worker has no keys to flatten an
-    /// encrypted clone.
+    /// Returns `lineage` (the volume's snapshots and origin) with its request to flatten the clone cleared if this
+    /// client can't fulfil it. Flattening copies the origin's data into the clone, and a repair worker lacks the keys
+    /// to do that for an encrypted clone.
     pub(super) fn feasible(&self, mut lineage: Lineage) -> Lineage {
         lineage.flattens &= !self.is_repair || self.description.encryption == Encryption::None;
         lineage
@@ -19,8 +20,8 @@ impl Volume {
 }
 
 impl ClientCore {
-    /// Passes a task to the attachment with the task's volume and generation. If there is none yet, the task is
-    /// dropped, and the metadata leader resends it.
+    /// Passes a task from the metadata leader, such as taking a snapshot, to the attachment with the task's volume and
+    /// generation. If there is no such attachment yet, the task is dropped, and the leader resends it.
     pub(super) fn take_task(&mut self, task: &Task) {
         for (handle, volume) in self
             .volumes
@@ -67,7 +68,8 @@ impl ClientCore {
         }
     }
 
-    /// Closes a repair worker's volume as soon as its replicas are equal, if a rollback is waiting for the release.
+    /// Closes a volume that this client holds only for repair as soon as its replicas have identical content, if a
+    /// rollback of the volume is waiting for its release.
     pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
         let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
         if attachment.is_some_and(|attachment| attachment.blocks_rollback && attachment.has_equal_replicas()) {

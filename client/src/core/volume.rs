@@ -24,12 +24,14 @@ pub(super) struct Volume {
     pub(super) is_repair: bool,
     /// Whether all operations so far were probes (reads that need no attachment).
     pub(super) only_probes: bool,
-    /// The guest writes in flight that have passed the gate, each with its session.
+    /// The guest writes in flight, each with the session that submitted it. Tracked because another guest may be served
+    /// only after these writes have completed.
     pub(super) guest_writes: Map<OpId, SessionId>,
-    /// Reads in flight that the gate has started as probes. Kept so that they can be resubmitted if the attachment is
-    /// fenced.
+    /// Guest reads in flight that were started as probes (reads that do not take the volume from its holder). Kept so
+    /// that they can be resubmitted, instead of failing, if another client takes the volume over meanwhile.
     pub(super) guest_probes: Map<OpId, VolumeOp>,
-    /// Time of the next check whether the read-ahead scan has gone idle.
+    /// Time of the next check whether the guest has stopped reading sequentially, so that the data read ahead for it
+    /// can be freed.
     pub(super) scan_at: Option<Time>,
     /// Time of the next retry of writes that wait for free space.
     pub(super) retry_at: Option<Time>,

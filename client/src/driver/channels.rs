@@ -22,17 +22,19 @@ pub(super) struct Session {
 /// Whether the node multiplexes this connection among its devices, as revealed by its first frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Sharing {
-    /// No frame has arrived yet, so only the first session may send.
+    /// The node has not sent a frame yet, so it is unknown whether it multiplexes devices on this connection. Only the
+    /// device session that opened the connection may send.
     #[default]
     Unknown,
     Shared,
-    /// The connection serves only the first session, and needs no flow-control window.
+    /// The node does not multiplex: the connection serves only the device session that opened it, and needs no
+    /// flow-control window.
     Exclusive,
 }
 
 struct Channel {
     session: Session,
-    /// Whether the node has confirmed the channel, by responding to its `Hello` with a credit.
+    /// Whether the node has confirmed this channel, by responding to its `Hello` with a flow-control credit message.
     is_confirmed: bool,
     window_used: usize,
     /// Frames held back because the flow-control window is full. `held_bytes` is their total size.
@@ -88,8 +90,9 @@ impl Channels {
         self.open.values().map(|channel| channel.session)
     }
 
-    /// Determines from the node's `first` frame whether the connection is shared. Returns the sessions that waited for
-    /// this; they are removed from the connection unless it is shared.
+    /// Determines from the node's `first` frame whether it multiplexes several devices on this connection. Returns the
+    /// device sessions that were added while that was unknown. If the node does not multiplex, they are removed from
+    /// this connection.
     pub(super) fn detect_sharing(&mut self, first: &Message) -> Vec<Session> {
         let waiting = self.sessions().skip(1).collect();
         if matches!(first, Message::Credit(_)) {
@@ -159,7 +162,8 @@ impl Channels {
         }
     }
 
-    /// Returns whether more bytes are waiting to be sent than any device's flow-control limits can justify.
+    /// Returns whether the unsent data on this connection exceeds its size limit. Flow control keeps a working
+    /// connection below that limit.
     pub(super) fn is_overfull(&self, outbox: &Outbox) -> bool {
         if self.sharing != Sharing::Shared {
             return outbox.bytes() > DEVICE_OUTBOX_BYTES_MAX;

@@ -131,8 +131,8 @@ impl Context<'_> {
         self.driver.list(self.slot.id);
     }
 
-    /// Lists the snapshots and bookmarks relative to which the disk `name` can report changed blocks. `None` means the
-    /// open disk. The result arrives as `Event::Bases`.
+    /// Lists the snapshots and bookmarks (markers left by deleted snapshots) that can serve as the base of a
+    /// changed-block query on the disk `name`. `None` means the open disk. The result arrives as `Event::Bases`.
     ///
     /// # Errors
     /// Too many metadata requests are queued. No event follows.
@@ -146,9 +146,9 @@ impl Context<'_> {
         }))
     }
 
-    /// Opens a described volume, moving the frontend to that volume's thread if necessary. The frontend's next event is
-    /// `Event::Opened`, unless it is closed first. Opening does not take the volume from its holder; the first
-    /// operation that is not a probe does.
+    /// Opens a volume that `describe` has looked up, moving the frontend to that volume's thread if necessary. The
+    /// frontend's next event is `Event::Opened`, unless it is closed first. Opening does not take the volume from the
+    /// client that holds it. That happens with the first operation that is submitted without `is_probe`.
     pub fn open(&mut self, volume: Box<VolumeDescription>) {
         assert!(self.slot.volume.is_none(), "a frontend has one volume at a time");
         self.slot.opening = Some(volume);
@@ -198,9 +198,10 @@ impl Context<'_> {
         self.driver.name_guest(id, process, peer)
     }
 
-    /// Registers `guest` as a user of the opened volume with the fencing layer. The guest must not have sent a request
-    /// before the volume was described. `rings` is the starting position of its vhost-user rings, if it has rings and
-    /// they have advanced (rule D6).
+    /// Registers `guest` as a user of the opened volume with the fencing layer, which lets only one guest use a disk at
+    /// a time. The guest must not have sent a request before the volume was looked up. `rings` is the position at which
+    /// the guest's vhost-user request queues start, if it has such queues and has used them before. Comparing it with
+    /// the position at which they stopped on another host identifies the target of a live migration (rule D6).
     pub fn begin_session(&mut self, guest: Guest, mode: ClaimMode, rings: Option<RingPosition>) {
         assert!(!self.slot.is_in_session, "a frontend has one session at a time");
         let volume = self.slot.volume.as_ref().expect("the frontend has opened a volume");
@@ -255,8 +256,8 @@ impl Context<'_> {
         self.begin_session(guest, ClaimMode::Device(device.plug), None);
     }
 
-    /// Returns the state that another process needs to continue this session. `None` if only this process can serve the
-    /// session (rule D5).
+    /// Returns the state that a new export process needs to continue serving this guest session, as in an upgrade.
+    /// `None` if the session can't be handed over, because only this process can serve it (rule D5).
     pub fn takeover_state(&self) -> Option<TakeoverState> {
         match self.slot.session.filter(|_| self.slot.is_in_session) {
             Some(session) => self.driver.core.takeover_state(self.volume().id, session),
@@ -292,8 +293,8 @@ impl Context<'_> {
         self.driver.notify_gate(self.volume().id, event);
     }
 
-    /// Reports that the guest `name`, which disconnected without a shutdown notice, has ended permanently. Forwarded to
-    /// the thread that serves `volume`.
+    /// Reports that the guest `name`, which disconnected without a clean shutdown, has ended and will not reconnect to
+    /// `volume`. The report is forwarded to the thread that serves the volume.
     pub fn guest_ended(&mut self, volume: VolumeId, name: GuestName) {
         match self.driver.peers.other_thread_of(volume) {
             Some(home) => self.driver.peers.send(home, Command::GuestEnded(volume, name)),

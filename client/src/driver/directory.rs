@@ -51,9 +51,10 @@ impl Directory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the thread that serves `volume` and its snapshots. A new volume goes to the thread with the fewest
-    /// volumes, where open ones count double. Closed ones still count, because tools open volumes one by one before
-    /// their VMs start.
+    /// Returns the thread that serves `volume` and its snapshots, assigning one at the first call. A new volume goes to
+    /// the thread with the fewest assigned volumes, where open ones count double. Closed volumes count too, because
+    /// management tools open and close volumes one by one before the VMs start, and all of them would otherwise get the
+    /// same thread.
     pub(super) fn thread_of(&self, volume: VolumeId) -> ThreadIndex {
         let Entries {
             threads: homes,

@@ -42,8 +42,9 @@ pub(super) struct Slot {
     is_queued: bool,
     /// The volume that the frontend has asked to open, until the driver opens it.
     pub(super) opening: Option<Box<VolumeDescription>>,
-    /// An eventfd, set after a move from another thread. The frontend gets no events until epoll has reported this
-    /// file.
+    /// An eventfd that acts as a barrier after the frontend has moved here from another thread. The frontend gets no
+    /// events until epoll has reported it, which ensures that this thread has first seen the close of the guest's older
+    /// connections.
     arrival: Option<OwnedFd>,
     /// Description of the volume that the frontend uses, as of the time it was opened.
     pub(super) volume: Option<Box<VolumeDescription>>,
@@ -168,7 +169,8 @@ impl Driver {
         self.apply_flow(entry, if is_last { Flow::Close } else { flow });
     }
 
-    /// Acts on the `flow` that a frontend returned, and puts the frontend back into the table unless it ends or moves.
+    /// Acts on the `flow` (close, run again or wait) that a frontend returned from an event, and puts the frontend back
+    /// into the driver's table unless it closes or moves to another thread.
     fn apply_flow(&mut self, mut entry: Box<Entry>, flow: Flow) {
         let slot = &mut entry.slot;
         if flow == Flow::Close {

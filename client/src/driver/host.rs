@@ -33,7 +33,8 @@ pub(super) struct Host {
     pub(super) export: ExportId,
     marks_dir: PathBuf,
     marks: BTreeSet<LocalGuest>,
-    /// Guest processes whose exit counts as a shutdown notice, in the order in which they are checked.
+    /// Guest processes that are polled for their exit, in the order in which they are checked. An exit counts as the
+    /// guest's clean shutdown, and so frees its volume for another guest.
     watched: VecDeque<LocalGuest>,
 }
 
@@ -165,7 +166,8 @@ impl Host {
         socket.map_or_else(|| Ok(Host::default()), Host::new)
     }
 
-    /// Returns a copy for one thread, with only the marks and watched processes of that thread's volumes.
+    /// Returns a copy of the host state for one driver thread, restricted to the guest processes and reader marker
+    /// files of the volumes for which `is_own` is true.
     pub(super) fn part(&self, is_own: impl Fn(VolumeId) -> bool) -> Host {
         let mut part = self.clone();
         part.marks.retain(|guest| is_own(guest.volume));
@@ -173,7 +175,9 @@ impl Host {
         part
     }
 
-    /// Creates the host state, and loads the marks left by earlier runs of the export.
+    /// Creates the host state for the export at `socket`, and loads the marker files that earlier export processes have
+    /// left. Each marker file records a guest process that was reading a volume without the metadata servers'
+    /// knowledge.
     fn new(socket: &Path) -> io::Result<Host> {
         let mut path = fs::canonicalize(socket)
             .unwrap_or_else(|_| socket.to_path_buf())
@@ -236,8 +240,9 @@ impl Host {
         ended
     }
 
-    /// Loads the mark of `guest` from disk, if it exists. During a takeover, the export's previous process may create a
-    /// mark after this one has started.
+    /// Loads the marker file of `guest` from disk, if it exists. The file records that this process reads a volume
+    /// without the metadata servers' knowledge. While a new export process takes over from an old one, the old one may
+    /// still create such a file after the new one has started.
     pub(super) fn find_mark(&mut self, guest: LocalGuest) {
         if self.marks_dir.join(guest.file_name()).exists() && self.check_marks_dir().is_ok() {
             self.marks.insert(guest);
@@ -274,8 +279,8 @@ impl Host {
         }
     }
 
-    /// Verifies that the marks directory belongs to this user, because other users may be able to write to the socket's
-    /// directory.
+    /// Verifies that the directory of marker files for reading guests belongs to this user. It lies next to the
+    /// export's socket, where other users may be able to create files.
     fn check_marks_dir(&self) -> io::Result<()> {
         let found = fs::symlink_metadata(&self.marks_dir)?;
         match found.is_dir() && found.uid() == geteuid().as_raw() {

@@ -21,7 +21,8 @@ pub(super) struct Keyring {
     /// The client's own keys, newest first. The core may use an older one during a rotation.
     own: VecDeque<Arc<LocalKey>>,
     revoked: Arc<RevokedKeys>,
-    /// The step of a root key rotation that the core has begun. `finished` is the last step that it has completed.
+    /// The step of a rotation of the cluster's root key that this thread has started to apply. `finished` is the last
+    /// step that it has applied completely.
     begun: RootStep,
     finished: RootStep,
     progress: RootProgress,
@@ -29,7 +30,8 @@ pub(super) struct Keyring {
     is_refused: bool,
     /// Whether devices on this machine are also reached over TLS, instead of their Unix sockets.
     pub(super) is_tls_only: bool,
-    /// Devices for which an unauthenticated peer has been logged since their last successful handshake.
+    /// Devices at whose address a peer with the wrong key has answered, and for which that has already been logged
+    /// since their last successful handshake. Avoids repeated warnings.
     pub(super) impersonated: BTreeSet<DeviceId>,
 }
 

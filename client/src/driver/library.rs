@@ -205,8 +205,8 @@ impl Volume {
         &self.description.name
     }
 
-    /// Returns the volume's id, and the layer if this is a snapshot. Unlike a name, this pair is never reused for
-    /// another disk.
+    /// Returns the volume's id and, for a snapshot, the layer number that identifies it within the volume. Unlike a
+    /// name, this pair is never reused for another disk.
     pub fn id(&self) -> (VolumeId, Option<Layer>) {
         disk_id(&self.description)
     }

@@ -24,7 +24,8 @@ pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
 pub const ATTACH_TRIES: u32 = 4;
 /// Timeout for one request that claims a volume for a guest. The claim is retried only if the guest is still present.
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
-/// Maximum number of guest processes that an export watches for exit, and of marker files for reading guests.
+/// Maximum number of guest processes that an export watches for exit. Also the maximum number of marker files, each of
+/// which records a process that reads a volume without the metadata servers' knowledge.
 pub const WATCHED_MAX: usize = 2048;
 /// Maximum number of bytes read from a QEMU process's command line.
 pub const COMMAND_LINE_BYTES_MAX: u64 = 256 << 10;
@@ -74,7 +75,8 @@ pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;
 pub const SHARED_OUTBOX_BYTES_MAX: u64 = 2 * (CHANNELS_MAX * CHANNEL_WINDOW_BYTES) as u64;
 /// Connect timeout for one address of a device, after which the next address is tried.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Period after a lost connection during which reconnects to that device get a random delay.
+/// Period after the loss of a connection to a device during which each attempt to reconnect to it is delayed by a
+/// random jitter.
 pub const LOST_LATELY: Duration = Duration::from_secs(5);
 /// Maximum random delay before reconnecting to a recently lost device, in addition to the core's exponential backoff.
 pub const RECONNECT_JITTER_MAX: Duration = Duration::from_millis(50);
@@ -83,9 +85,11 @@ pub const LOST_MAX: usize = 1024;
 /// Maximum number of addresses tried for one device.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// Maximum number of queued requests to the metadata servers, per request lane.
+/// Maximum number of waiting requests to the metadata servers in each of a driver thread's request queues. There are
+/// several queues, so that slow kinds of request don't block others.
 pub const META_QUEUE_MAX: usize = 256;
-/// Maximum number of concurrent requests to the metadata servers, per request lane and across all threads.
+/// Maximum number of concurrent requests to the metadata servers for each class of request (each class has its own
+/// queue), across all driver threads.
 pub const META_CONCURRENCY_MAX: usize = 32;
 // The threads share one connection. One lane's requests plus the threads' `Watch` streams must leave capacity for other
 // lanes.
@@ -115,7 +119,8 @@ const _: () = assert!(DESCRIBE_AGAIN_DEADLINE.as_millis() < DESCRIBE_DEADLINE.as
 
 /// Timeout for sending the response to a task of the metadata leader. The leader resends unanswered tasks.
 pub const TASK_RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
-/// Maximum number of batches of the metadata leader's tasks queued for a driver thread.
+/// Maximum number of batches of tasks from the metadata leader, such as taking a snapshot, that may be queued for a
+/// driver thread.
 pub const TASK_BATCHES_MAX: usize = 64;
 
 /// Interval at which the client reports its open snapshots to the metadata servers.

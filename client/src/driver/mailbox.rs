@@ -56,8 +56,9 @@ impl fmt::Debug for Address {
     }
 }
 
-/// The reply channel of a caller on another thread that awaits an operation, with the operation's permits. The permits
-/// are released when the operation completes, even if the caller has stopped waiting earlier.
+/// The reply channel of a caller on another thread that awaits an I/O operation, with the semaphore permits that count
+/// the operation against the volume's limits on operations and bytes in flight. The permits are released when the
+/// operation completes, even if the caller has stopped waiting earlier.
 #[derive(Debug)]
 pub struct Waiter {
     pub(super) reply: oneshot::Sender<Result<VolumeReply, VolumeError>>,
@@ -65,7 +66,8 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Releases the permits and delivers `result` to the waiting caller.
+    /// Releases the operation's share of the volume's in-flight limits (its semaphore permits), and delivers `result`
+    /// to the waiting caller.
     pub fn complete(self, result: Result<VolumeReply, VolumeError>) {
         drop(self.permits);
         let _ = self.reply.send(result);
@@ -81,39 +83,50 @@ pub(crate) struct RepairOutcome {
 
 /// A message to a driver thread from another thread.
 pub(super) enum Command {
-    /// The result of [`Job::Describe`](super::meta::Job::Describe).
+    /// The description of a volume or snapshot that a frontend has looked up; the result of
+    /// [`Job::Describe`](super::meta::Job::Describe). `ticket` identifies the frontend's request.
     Described {
         ticket: usize,
         result: Result<VolumeDescription, OpenError>,
     },
-    /// The result of [`Job::Catalogue`](super::meta::Job::Catalogue).
+    /// The names of all volumes and snapshots, with their volume ids; the result of
+    /// [`Job::Catalogue`](super::meta::Job::Catalogue). `ticket` identifies the frontend's request.
     Catalogue {
         ticket: usize,
         result: Result<Vec<(String, VolumeId)>, MetaError>,
     },
-    /// The result of [`Job::Core`](super::meta::Job::Core).
+    /// The metadata servers' response to a request of the client core; see [`Job::Core`](super::meta::Job::Core).
     Meta(MetaResponse),
-    /// The result of `Job::Core`, with the volume's encryption key, which the core must receive first.
+    /// The metadata servers' response to a request of the client core, together with the volume's encryption key. The
+    /// key must be passed to the core before the response.
     MetaWithKey(MetaResponse, VolumeHandle, VolumeKey),
-    /// The result of [`Job::Claim`](super::meta::Job::Claim).
+    /// The metadata servers' decision on a guest's claim to use this volume; the result of
+    /// [`Job::Claim`](super::meta::Job::Claim).
     Ruling(VolumeId, Result<Ruling, MetaError>),
-    /// The result of [`Job::Resolve`](super::meta::Job::Resolve).
+    /// The socket addresses of the device that connection `conn` is for; the result of the host name lookup
+    /// [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
-    /// The result of [`Job::Bases`](super::meta::Job::Bases).
+    /// The snapshots relative to which a disk can list its changed blocks, with the frontend that asked for them; the
+    /// result of [`Job::Bases`](super::meta::Job::Bases).
     Bases((FrontendId, Tag), Result<Bases, MetaError>),
-    /// A [`Job::OpenSnapshots`](super::meta::Job::OpenSnapshots) has finished.
+    /// The report of this client's open snapshots to the metadata servers
+    /// ([`Job::OpenSnapshots`](super::meta::Job::OpenSnapshots)) has finished, successfully or not.
     OpenSnapshotsReported,
-    /// The result of [`Job::Report`](super::meta::Job::Report).
+    /// The metadata servers' response to the volume status reports of a [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
-    /// The result of [`Job::Digest`](super::meta::Job::Digest).
+    /// The metadata servers' own checksum of the status reports of this client's healthy volumes; the result of
+    /// [`Job::Digest`](super::meta::Job::Digest).
     Digest(u64),
-    /// A batch of tasks from the metadata leader. The next batch is delivered after the sender is dropped.
+    /// A batch of tasks from the metadata leader, such as taking a snapshot. The driver drops the oneshot sender when
+    /// it has taken the batch, which allows the next batch to be delivered.
     Tasks(Vec<Task>, oneshot::Sender<()>),
-    /// A [`Job::TaskResponse`](super::meta::Job::TaskResponse) has finished.
+    /// The attempt to send a response to a task of the metadata leader
+    /// ([`Job::TaskResponse`](super::meta::Job::TaskResponse)) has finished. Needs no action.
     TaskResponseSent,
     /// The interval at which the metadata leader wants load reports.
     LoadInterval(std::time::Duration),
-    /// The verified card of the cluster's current incarnation.
+    /// A verified, signed statement of the cluster's current incarnation, a number that rises with each recovery of
+    /// lost metadata.
     Incarnation(IncarnationCard),
     /// Repair a volume, and send the outcome to `reply` when the repair has ended.
     Repair {
@@ -132,8 +145,8 @@ pub(super) enum Command {
     Shutdown,
 }
 
-/// The command queue of a driver thread, with its waker. The senders bound the queue's length: metadata requests and
-/// connections by their concurrency limits, operations by permits.
+/// The command queue of a driver thread, with its waker. The queue has no limit of its own. Its length is bounded by
+/// the senders' limits on concurrent metadata requests, connections and I/O operations.
 pub(super) struct Mailbox {
     /// The pending commands; `None` once the thread has exited.
     queue: Mutex<Option<VecDeque<Command>>>,

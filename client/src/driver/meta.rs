@@ -59,7 +59,8 @@ pub enum OpenError {
     /// The volume is encrypted, and its key-encryption key is missing or wrong.
     #[error("{0}")]
     KeyUnavailable(String),
-    /// Changes can't be listed since the requested bookmark, so a full backup is needed. Holds the error message.
+    /// Changed blocks can't be listed since the requested bookmark (the marker left by a deleted snapshot), because the
+    /// disk does not descend from it. A full backup is needed. Holds the error message.
     #[error("{0}")]
     MarkUnusable(String),
     /// The export's old process still serves this volume, and has not yet handed it over.
@@ -116,22 +117,26 @@ pub(super) enum Job {
     },
     /// Obtain the key of an encrypted volume. The result has the same form as for [`Job::Describe`].
     Unlock { ticket: usize, volume: VolumeDescription },
-    /// Execute a request of the client core. Includes the proposed key (draft) if the volume is encrypted and this
-    /// client has no committed key for it yet.
+    /// Execute a metadata request of the client core. The `Draft` is a newly generated encryption key to propose,
+    /// present if the volume is encrypted and this client has no committed key for it yet. The token cancels a request
+    /// that is no longer wanted.
     Core(MetaRequest, Option<Arc<Draft>>, CancelToken),
-    /// List the snapshots and bookmarks relative to which a disk can report changed blocks.
+    /// List the snapshots and bookmarks (markers left by deleted snapshots) relative to which a disk can report changed
+    /// blocks.
     Bases(BasesRequest),
     /// Report the snapshots that this client has open.
     OpenSnapshots(Vec<(VolumeId, Layer)>),
-    /// Submit a guest's claim to this volume for a decision.
+    /// Ask the metadata servers to decide whether the guest in the claim may use this volume.
     Claim(VolumeId, Claim),
     /// Resolve the host names among a device's addresses. Not a metadata request, but can be just as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
-    /// Adopt the cluster incarnation that a device has presented, and use its metadata servers from now on.
+    /// Adopt a newer cluster incarnation (created by a recovery of lost metadata) whose signed statement a device has
+    /// presented, and use that incarnation's metadata servers from now on.
     AdoptIncarnation(IncarnationCard),
     /// Report the status of attached volumes.
     Report(Vec<AttachmentReport>),
-    /// Report the checksum that stands for all healthy volumes.
+    /// Send the metadata servers one checksum over the status reports of all healthy volumes, instead of repeating
+    /// these unchanged reports.
     Digest(u64),
     /// Report guests whose I/O is stalled.
     Waits(Vec<WaitReport>),
@@ -166,20 +171,24 @@ impl Job {
     }
 }
 
-/// The sending ends of the job queues, one per lane, held by the driver thread.
+/// The sending ends of the queues through which the driver thread hands metadata requests to the tokio runtime. There
+/// is one queue (lane) per class of request, so that slow requests don't block others.
 pub(super) struct JobSenders([mpsc::Sender<Job>; LANES]);
 
-/// The receiving ends of the job queues, one per lane.
+/// The receiving ends of the driver's queues of metadata requests, read on the tokio runtime. There is one queue (lane)
+/// per class of request.
 pub(super) type JobReceivers = [mpsc::Receiver<Job>; LANES];
 
-/// Creates the bounded job queues, one per lane.
+/// Creates the driver's bounded queues of metadata requests. There is one queue (lane) per class of request, so that
+/// slow requests don't block others.
 pub(super) fn lanes() -> (JobSenders, JobReceivers) {
     let [a, b, c, d, e] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
     (JobSenders([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
 }
 
 impl JobSenders {
-    /// Enqueues `job` in its lane. Fails if the queue is full or the client is shutting down.
+    /// Enqueues `job` in the queue for its class of request. Fails if that queue is full or the client is shutting
+    /// down.
     pub(super) fn put(&self, job: Job) -> Result<(), MetaError> {
         self.0[job.lane()].try_send(job).map_err(|error| {
             MetaError::Unreachable(match error {
@@ -217,7 +226,8 @@ impl Identity {
     }
 }
 
-/// Semaphores that limit the concurrent requests in each lane. Shared by all threads of a client.
+/// Semaphores that limit the number of concurrent metadata requests, one for each class of request. Shared by all
+/// threads of a client.
 pub(super) type Permits = [Arc<Semaphore>; LANES];
 
 pub(super) fn permits() -> Permits {
@@ -676,8 +686,9 @@ fn guest_of(volume: &admin::Volume) -> Option<ClientId> {
     Some(holder.client_id.parse().unwrap_or_default())
 }
 
-/// Extracts the information needed to probe a volume that another client holds. Returns `None` if the volume is free,
-/// or held by this client or by a repair worker, which may be displaced.
+/// Extracts the information needed to read a volume without taking it from the client that holds it (a probe). Returns
+/// `None` if the volume is free, or held by this client or by a repair worker, because it can then be attached without
+/// displacing a guest.
 fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
     let admin::Volume { attachment, layer, .. } = response.volume.unwrap_or_default();
     let is_other =

@@ -87,7 +87,8 @@ pub(super) struct Metrics {
     /// that period.
     pub(super) busy: Duration,
     pub(super) operations: u64,
-    /// A counter of seconds, held as a `Gauge` because only gauge handles accept fractions.
+    /// Metric of the total time that this thread has spent working, in seconds. It is a counter, but held as a `Gauge`
+    /// because only gauge handles accept fractions.
     thread_busy: Gauge,
     thread_operations: Counter,
     thread_volumes: GaugeShare,

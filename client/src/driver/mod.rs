@@ -73,7 +73,7 @@ pub trait Core: Send + 'static {
     fn needs_old_root(&self) -> bool;
     /// The size of an open volume, in bytes.
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
-    /// Returns the state needed to hand a session over to a new process of the export. See
+    /// Returns the state that a new export process needs to continue serving a guest session. See
     /// [`Gate::takeover_state`](crate::fencing::Gate::takeover_state).
     fn takeover_state(&self, _volume: VolumeId, _session: SessionId) -> Option<TakeoverState> {
         Some(TakeoverState::default())
@@ -86,8 +86,9 @@ pub trait Core: Send + 'static {
     fn device_load(&self) -> DeviceLoad;
     /// Returns and resets the counts of bytes read ahead and used, for metrics.
     fn take_read_ahead_bytes(&mut self) -> ReadAheadBytes;
-    /// Returns and resets the number of blocks written back by reads served before the replicas were compared (rule
-    /// 70), for metrics.
+    /// Returns and resets, for metrics, the number of blocks that reads have written back to the replicas. A read that
+    /// is served before the replicas have been compared does this, so that later reads can't return older data (rule
+    /// 70).
     fn take_written_back_blocks(&mut self) -> u64;
     /// Returns and resets the number of operations delayed by rate limits, for metrics.
     fn take_throttled(&mut self) -> u64;

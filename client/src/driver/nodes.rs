@@ -57,8 +57,8 @@ enum Stage {
     },
 }
 
-/// The connection parameters that sessions must have in common to share a connection. All devices of a node have the
-/// same addresses and keys.
+/// The parameters of a connection to a storage node. The client's sessions with several devices share one connection if
+/// these parameters are equal. All devices of a node have the same addresses and keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) addresses: Vec<String>,
@@ -72,7 +72,8 @@ pub(super) struct Target {
 pub(super) struct Link {
     pub(super) readiness: Readiness,
     target: Target,
-    /// The session for which the connection was opened.
+    /// The logical connection to one device for which this connection to the node was opened. Other devices of the node
+    /// may share it later.
     first: Session,
     channels: Channels,
     stage: Stage,
@@ -127,7 +128,8 @@ impl Link {
 }
 
 impl Driver {
-    /// Assigns `session` a channel on a suitable existing connection, or else opens a new connection.
+    /// Opens `session`, the core's logical connection to one device. Multiplexes it onto an existing connection to the
+    /// device's node if one fits `target`, or else opens a new connection.
     pub(super) fn connect(&mut self, session: Session, target: Target) {
         for (_, key) in self.links.range((target.clone(), 0)..=(target.clone(), usize::MAX)) {
             if let Some(Source::Node(link)) = &mut self.sources[*key]

@@ -34,8 +34,8 @@ impl Peers {
         &self.mailboxes[self.own.0]
     }
 
-    /// Returns the next serial number, increasing across all threads. A connection keeps its number when it moves
-    /// between threads.
+    /// Returns the next serial number for a frontend or guest session. The numbers increase across all threads, and so
+    /// give the order in which connections were accepted. A connection keeps its number when it moves between threads.
     pub(super) fn next_serial(&self) -> u64 {
         self.last_serial.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -35,8 +35,9 @@ impl Driver {
         }
     }
 
-    /// Builds the `Arrival` that starts a guest session. The guest must not have sent a request before `volume` was
-    /// fetched.
+    /// Builds the `Arrival` record that registers a new session of `guest` with the logic that lets only one guest use
+    /// a disk. The record carries the volume's grant counter (guest turn) from the description `volume`, so that
+    /// description must have been fetched before the guest sent any request.
     pub(super) fn arrival(
         &mut self,
         volume: &VolumeDescription,
@@ -96,7 +97,8 @@ impl Driver {
         self.check_processes(1);
     }
 
-    /// Checks the next `count` watched guest processes, and notifies the gates of those that have exited.
+    /// Checks whether the next `count` watched guest processes have exited, and reports each exit to the core, so that
+    /// the guest's volume becomes free for another guest.
     pub(super) fn check_processes(&mut self, count: usize) {
         for guest in self.host.ended(count) {
             self.notify_gate(guest.volume, GuestEvent::Ended(guest.name));

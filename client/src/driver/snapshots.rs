@@ -14,7 +14,8 @@ use super::thread::Driver;
 use crate::core::api::VolumeHandle;
 use crate::frontend::Tag;
 
-/// A frontend's request for the [`Bases`](crate::frontend::Bases) of a disk.
+/// A frontend's request for the [`Bases`](crate::frontend::Bases) of a disk: the snapshots relative to which its
+/// changed blocks can be listed.
 #[derive(Debug)]
 pub(super) struct BasesRequest {
     pub(super) disk: admin::SnapshotSelector,
@@ -29,10 +30,11 @@ pub(super) struct SnapshotReporter {
     reported: Vec<(VolumeId, Layer)>,
     next_at: Time,
     is_in_flight: bool,
-    /// Closed snapshots that await the next report. The close completes only after the report, so that the last user
-    /// can then delete the snapshot at once.
+    /// Snapshots that were closed here, but that the metadata servers still count as open until the next report. The
+    /// close completes only after that report, so that the caller can then delete the snapshot at once.
     closed: Vec<VolumeHandle>,
-    /// Closed snapshots that await the completion of the report in flight.
+    /// Snapshots whose close is included in the report now in flight to the metadata servers. Their close completes
+    /// when that report does.
     closed_in_report: Vec<VolumeHandle>,
 }
 

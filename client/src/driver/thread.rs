@@ -87,7 +87,8 @@ pub(super) struct Driver {
     pub(super) sources: Slab<Option<Source>>,
     /// The keys of all frontends in `sources`.
     pub(super) frontends: BTreeSet<usize>,
-    /// For each of the core's device sessions, the key of its node connection and its channel.
+    /// Maps each of the core's logical connections to a device to the key (in `sources`) of the node connection that
+    /// carries it, and to its channel on that connection.
     pub(super) by_conn: BTreeMap<ConnId, (usize, ChannelId)>,
     /// The keys of all connections to nodes, ordered by target.
     pub(super) links: BTreeSet<(Target, usize)>,
@@ -97,7 +98,8 @@ pub(super) struct Driver {
     pub(super) resumed: BTreeSet<usize>,
     /// Frontends blocked by the thread's limit on buffered payload.
     pub(super) starved: BTreeSet<usize>,
-    /// Frontends blocked because their volume is at its limit. They are resumed at the next reply.
+    /// Frontends that may not accept more requests because their volume has reached its limit on operations in flight.
+    /// They are resumed when the next operation completes.
     pub(super) crowded: BTreeSet<usize>,
     /// Frontends that are busy-polled, because they can get requests without an epoll event.
     pub(super) polled: BTreeSet<usize>,
@@ -129,8 +131,8 @@ pub(super) struct Driver {
     pub(super) lost: BTreeMap<DeviceId, Time>,
     pub(super) keyring: Keyring,
     pub(super) host: Host,
-    /// Number of claim requests in flight. A graceful shutdown waits for them, because they may carry guests' shutdown
-    /// notices.
+    /// Number of requests about guests (claims) that are in flight to the metadata servers. A graceful shutdown waits
+    /// for them, because some report that a guest has shut down, which frees its volume.
     pub(super) claims: usize,
 }
 

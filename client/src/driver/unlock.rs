@@ -22,8 +22,8 @@ pub(super) struct Unlocker<'a> {
 }
 
 impl Unlocker<'_> {
-    /// Unwraps the key of a volume that is being opened. If the volume has no key yet, generates a draft key to commit
-    /// later.
+    /// Unwraps the key of an encrypted volume that is being opened. If the volume has no key yet, generates a new one
+    /// (a draft), which is committed to the metadata servers when the volume is attached.
     pub(super) async fn open(&self, mut volume: VolumeDescription) -> Result<VolumeDescription, OpenError> {
         let Encryption::Locked(stored) = &volume.encryption else {
             return Ok(volume);
@@ -36,8 +36,9 @@ impl Unlocker<'_> {
         Ok(volume)
     }
 
-    /// Obtains the committed key that the core needs before it processes `reply`, for a volume that so far has only a
-    /// draft key. `None` if no key is needed or none exists.
+    /// Obtains the volume's committed encryption key, which the core needs before it processes the metadata response
+    /// `reply`. Used if the volume had no key when it was opened, so that this client has only a proposed one, `draft`.
+    /// `None` if `reply` needs no key or none is committed yet.
     pub(super) async fn key_for(
         &self,
         id: VolumeId,
@@ -64,7 +65,8 @@ impl Unlocker<'_> {
         key
     }
 
-    /// Tries to commit `draft` as the volume's key. Returns the committed key, which may be that of an earlier holder.
+    /// Tries to store the newly generated key `draft` on the metadata servers as the volume's encryption key. Returns
+    /// the key that is committed, which may be one that an earlier holder stored first.
     async fn commit(
         &self,
         id: VolumeId,

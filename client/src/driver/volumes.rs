@@ -14,7 +14,7 @@ use super::meta::OpenError;
 use crate::core::api::{Event, MetaRequest, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
 
-/// Identifies a volume, or one of its snapshots if the layer is set.
+/// Identifies a volume or, if the second element is set, the snapshot of that volume with this layer number.
 pub type DiskId = (VolumeId, Option<Layer>);
 
 /// Returns the id of the volume or snapshot that `description` describes.

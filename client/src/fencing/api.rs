@@ -15,7 +15,8 @@ pub struct SessionId(pub u64);
 pub enum ClaimMode {
     /// A named guest on a Unix socket. It may read while another guest owns the disk (D5).
     Local,
-    /// A named guest over TCP. Each of its connections claims the disk separately (D4).
+    /// A named guest that connects over TCP. Each of its connections asks the metadata servers for the disk separately,
+    /// so that a stale connection can't replay old writes (D4).
     Remote,
     /// The library, or a guest without a name. Its first operation takes the disk.
     Direct,
@@ -33,8 +34,8 @@ pub enum PlugPolicy {
     New,
     /// The device takes the disk from any current guest.
     Forced,
-    /// The device was served in an earlier session, and gets the disk only if the metadata servers still record it as
-    /// the user.
+    /// The block device has been served before, and now asks for the disk again. It gets the disk only if the metadata
+    /// servers still record it as the volume's guest, so it never displaces another guest.
     Resumed,
     /// The device only reads, and never takes the disk from its holder.
     ReadOnly,
@@ -75,11 +76,15 @@ pub struct Arrival {
     pub guest: Guest,
     /// The policy by which the session obtains the disk.
     pub mode: ClaimMode,
-    /// The volume's guest turn (its count of grants to guests), as fetched before the guest could send a request.
+    /// The volume's guest turn (the number of times it has been granted to a guest), as fetched before this guest could
+    /// send a request. A later change shows that another guest has had the disk since.
     pub turn: GuestTurn,
-    /// Whether a marker file records the guest as a reader; see [`GuestAction::Mark`].
+    /// Whether a local marker file records that this guest has read the volume while another guest owned it; see
+    /// [`GuestAction::Mark`].
     pub is_marked: bool,
-    /// The starting position of the guest's vhost-user rings; `None` if they start at zero (D6).
+    /// The position at which the guest's vhost-user request queues (rings) start; `None` if they start at zero. A
+    /// non-zero position marks the target of a live migration, which gets the disk only if the source stopped at that
+    /// position (D6).
     pub rings: Option<RingPosition>,
 }
 
@@ -90,7 +95,9 @@ pub struct TakeoverState {
     pub is_refused: bool,
     /// Whether the session owns the disk, as far as the old process knows.
     pub has_disk: bool,
-    /// The only guest turn in which the session may claim the disk; `None` if unrestricted.
+    /// The volume's guest turn (its count of grants to guests) that must still be current for the new process to claim
+    /// the disk for this session. A different count means that another guest has had the disk. `None` if there is no
+    /// such restriction.
     pub turn: Option<GuestTurn>,
 }
 
@@ -134,11 +141,13 @@ pub enum GuestEvent {
         /// Whether the guest ended the session deliberately, giving up the disk (D2).
         clean_exit: bool,
     },
-    /// A session has ended after its guest stopped all its vhost-user rings (D6).
+    /// A session has ended after its guest stopped all its vhost-user request queues (rings), for a shutdown or a live
+    /// migration (D6).
     Stopped {
         /// The session that has ended.
         session: SessionId,
-        /// The position at which the guest's rings stopped.
+        /// The position at which the guest's vhost-user request queues (rings) stopped. The target of a live migration
+        /// must start from this position.
         rings: Option<RingPosition>,
         /// Whether the guest is being migrated and may return; if so, [`GuestAction::HandedOver`] follows. Otherwise
         /// the guest has given up the disk.
@@ -146,36 +155,42 @@ pub enum GuestEvent {
     },
     /// The process of the guest with this name has exited.
     Ended(GuestName),
-    /// The metadata servers' response to a [`GuestAction::Claim`].
+    /// The metadata servers' decision on whether a guest may use the disk, in response to a [`GuestAction::Claim`].
     Ruling(Result<Ruling, MetaError>),
-    /// The marker file requested by [`GuestAction::Mark`] was created.
+    /// The local marker file that [`GuestAction::Mark`] requested for this guest was created, so the guest may read
+    /// while another guest owns the disk.
     Marked(GuestName),
 }
 
-/// An action that a volume's gate asks the driver to perform.
+/// An action that a volume's gate (the state machine that decides which guest may use the volume) asks the driver to
+/// perform.
 #[derive(Clone, Debug)]
 pub enum GuestAction {
-    /// Send a guest's claim to the metadata servers, and deliver exactly one [`GuestEvent::Ruling`]. A volume has at
-    /// most one claim in flight.
+    /// Send the metadata servers a guest's claim (a request to use the disk, or a notice that the guest has left), and
+    /// deliver their response as exactly one [`GuestEvent::Ruling`]. A volume has at most one claim in flight.
     Claim(Claim),
-    /// Close this session's connection without responding to its requests (D4).
+    /// Close this session's connection without responding to its requests. Its guest has moved on to a newer
+    /// connection, so the old requests must not be executed (D4).
     Close(SessionId),
-    /// Notify the session that the metadata servers have recorded its migration handover, or need no record of it.
+    /// Notify the session of a live migration's source that the metadata servers have recorded where its request queues
+    /// stopped (the handover), or need no such record. The migration's target can then get the disk.
     HandedOver(SessionId),
     /// Notify the session of a block device that its state has changed.
     Device(SessionId, DeviceState),
     /// Watch the guest's process with this id, and deliver `GuestEvent::Ended` when it exits.
     Watch(GuestName, u32),
-    /// Create a marker file that tells the export's next run that this process reads alongside another guest. Used when
-    /// the metadata servers are unresponsive.
+    /// Create a local marker file recording that this guest, with this process id, reads the volume while another guest
+    /// owns it. Used when the metadata servers are too slow to record that. After a restart, the export refuses a
+    /// marked guest, whose reads may be stale.
     Mark(GuestName, u32),
-    /// Remove the marker file that `Mark` created for this guest.
+    /// Remove the local marker file that recorded this guest as reading the volume while another guest owned it.
     Unmark(GuestName),
     /// Log a warning.
     Warn(String),
 }
 
-/// An output of the gate, to be executed in the order returned. `T` is the caller's operation type.
+/// An output of the gate (the state machine that decides which guest may use a volume), to be executed in the order
+/// returned. `T` is the caller's operation type.
 #[derive(Clone, Debug)]
 pub enum Effect<T> {
     /// Start the operation. If it has [`RequiredAccess::Write`], call [`Gate::written`](super::Gate::written) when it has ended.
@@ -185,7 +200,8 @@ pub enum Effect<T> {
     /// Attach the volume. Then call [`Gate::attached`](super::Gate::attached), or
     /// [`Gate::detached`](super::Gate::detached) if the metadata servers refuse.
     Attach {
-        /// The attachment may be granted only while the volume's guest turn has this value.
+        /// The volume's guest turn (its count of grants to guests) when the guest was granted the disk. The attachment
+        /// may be granted only while that count is unchanged, so that a late request can't displace a newer guest.
         turn: GuestTurn,
         /// If the volume is already attached with this generation, that attachment can be reused.
         held: Option<Generation>,

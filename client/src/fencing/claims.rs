@@ -17,19 +17,24 @@ pub(super) struct LeaveNotice {
     pub(super) name: GuestName,
     pub(super) want: ClaimKind,
     pub(super) rings: Option<RingPosition>,
-    /// For a migration handover, the session that waits for the confirmation.
+    /// If the guest has stopped for a live migration, the session to notify once the metadata servers have recorded
+    /// that.
     pub(super) session: Option<SessionId>,
 }
 
-/// A claim that has not been decided yet.
+/// A claim (a request to the metadata servers to let a guest use the disk, or a notice that it has left) that is in
+/// flight or waits to be retried.
 pub(super) struct PendingClaim {
     claim: Claim,
-    /// The session for which the claim was sent; `None` for a notice that a guest has left.
+    /// The guest session on whose behalf the disk is requested; `None` if the request is a notice that a guest has
+    /// left.
     session: Option<SessionId>,
-    /// For a migration handover, the session that waits for the confirmation.
+    /// If this request reports that a guest has stopped for a live migration, the session to notify once the metadata
+    /// servers have recorded that.
     handover_of: Option<SessionId>,
-    /// Whether the owner's writes must wait because a reading guest is taking the disk. Otherwise: (1) The reader's
-    /// claim is in flight. (2) The owner writes. (3) The disk is granted to a guest whose reads are stale.
+    /// Whether writes of the guest that owns the disk must wait, because this claim asks for the disk on behalf of a
+    /// guest that has already read it. Otherwise: (1) The reader's claim is in flight. (2) The owner writes. (3) The
+    /// disk is granted to a guest whose reads are stale.
     pauses_owner: bool,
     /// Time at which to resend the claim after a failure; `None` while it is in flight.
     pub(super) retry_at: Option<Time>,
@@ -37,7 +42,8 @@ pub(super) struct PendingClaim {
 }
 
 impl<T> Gate<T> {
-    /// Returns whether a claim to the metadata servers is in flight.
+    /// Returns whether a claim (a request to let a guest use the disk, or a notice that a guest has left) is in flight
+    /// to the metadata servers.
     pub fn is_claiming(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.retry_at.is_none())
     }
@@ -52,8 +58,9 @@ impl<T> Gate<T> {
         claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.kind, ClaimKind::Take | ClaimKind::Read))
     }
 
-    /// Sends the next claim, unless one is pending. Notices of departed guests go first, because these guests may
-    /// already have reconnected.
+    /// Sends the metadata servers the next claim (a guest's request for the disk, or a notice that a guest has left),
+    /// unless one is pending. Notices go first, because these guests may already have reconnected. `has_just_looked`
+    /// means that the servers have just answered a query, and so are known to be reachable.
     pub(super) fn claim(&mut self, has_just_looked: bool) {
         if self.pending.is_some() {
             return;
@@ -163,8 +170,9 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Handles an abandoned claim, which may have been granted or may still be. If it was a reader's claim to take the
-    /// disk, the owner must claim the disk again.
+    /// Cleans up after a request for the disk whose outcome is unknown: the metadata servers may have granted it, or
+    /// may still do so. If it would have moved the disk to a guest that was only reading, the current owner is no
+    /// longer certain, and must request the disk again.
     fn give_up(&mut self, pending: &PendingClaim) {
         if pending.pauses_owner {
             self.owner = None;

@@ -28,8 +28,9 @@ impl Device {
         })
     }
 
-    /// Returns the claim that the device should send now, if any. `need` is the access that its oldest waiting
-    /// operation requires.
+    /// Returns the kind of request for the disk that this block device should send to the metadata servers now, if any.
+    /// `need` is the access that its oldest waiting operation requires. `is_due` says whether a device that reads
+    /// alongside another guest is due to ask again.
     pub(super) fn want(&self, need: Option<RequiredAccess>, is_due: bool) -> Option<ClaimKind> {
         match self.plug {
             PlugPolicy::New => Some(ClaimKind::Plug),
@@ -40,13 +41,16 @@ impl Device {
         }
     }
 
-    /// Returns the notice to send when the device leaves. Its name is never reused, so the notice counts from any run
-    /// of the export.
+    /// Returns the notice to send to the metadata servers when this block device is removed; `None` for a read-only
+    /// device. The device's guest name is never reused, so it is reported as exited for good, even by an export process
+    /// that has not served it.
     pub(super) fn leave_notice(&self) -> Option<ClaimKind> {
         (self.plug != PlugPolicy::ReadOnly).then_some(ClaimKind::Exited)
     }
 
-    /// Decides on an operation that needs no grant. Returns `None` if the operation does need one.
+    /// Decides on an operation for which the block device need not own the disk: a read by a read-only device or by a
+    /// migration target, or a write to a read-only device, which fails. Returns `None` if the operation must wait until
+    /// the disk is granted.
     pub(super) fn step(&self, need: RequiredAccess) -> Option<Decision> {
         let is_read_only = self.plug == PlugPolicy::ReadOnly;
         match need {
@@ -61,8 +65,9 @@ impl Device {
 }
 
 impl<T> Session<T> {
-    /// Records that the metadata servers have accepted a block device. It may have read from now on, so it never claims
-    /// as a new device again.
+    /// Records that the metadata servers have accepted this block device, as the disk's owner or (`is_following`) as a
+    /// reader beside the source of a live migration. The device may hold cached data from now on, so its later requests
+    /// only resume that access and never count as those of a new device.
     pub(super) fn note_admitted(&mut self, is_following: bool) {
         if let Some(device) = &mut self.device {
             (device.plug, device.is_following) = (PlugPolicy::Resumed, is_following);
@@ -80,8 +85,9 @@ impl<T> Session<T> {
 }
 
 impl<T> Gate<T> {
-    /// Returns the guest turn of the grant, if a block device owns the disk. While that turn lasts, no other guest has
-    /// had the disk, so a fenced attachment may be replaced without failing its operations in flight.
+    /// If a block device owns the disk, returns the guest turn (the volume's count of grants to guests) at which it was
+    /// granted. While that count is unchanged, no other guest has had the disk, so a fenced attachment may be replaced
+    /// without failing its operations in flight.
     pub fn device_turn(&self) -> Option<GuestTurn> {
         let is_owner = |it: &Session<T>| it.device.is_some() && self.owner == Some(it.arrival.guest.name);
         self.sessions.values().any(is_owner).then_some(self.granted_turn)

@@ -8,16 +8,17 @@ pub const CLAIM_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Durat
 /// Time for which a guest that wants to read alongside the disk's owner waits for the metadata servers. After it, a
 /// local marker file records the reader instead.
 pub const READER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of disconnected guests that an attached volume remembers. A forgotten reader counts as having lost
-/// the disk.
+/// Maximum number of disconnected guests that the export remembers for an attached volume. If a guest that was reading
+/// alongside the disk's owner is forgotten, it is refused when it reconnects, because its reads may be stale.
 pub const ABSENT_MAX: usize = 64;
-/// Maximum number of queued notices per volume that a guest has left. Further notices are dropped, so those guests stay
-/// on record.
+/// Maximum number of queued notices per volume that tell the metadata servers that a guest has left. Further notices
+/// are dropped, so the servers keep those guests on record.
 pub const GOODBYES_MAX: usize = 256;
-/// Time for which a migrated guest waits for the source's handover (D6). A source that was paused first hands over only
-/// when it exits.
+/// Time for which the target of a live migration waits for the source to report that it has stopped using the disk (the
+/// handover, D6). A source VM that was paused first reports this only when it exits.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between the claims of a migrated guest that waits for the source's handover.
+/// Interval at which the target of a live migration asks the metadata servers for the disk again, while the source has
+/// not yet reported that it has stopped using it.
 pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which a block device that reads alongside another guest checks whether that guest has given up the disk
 /// (D8).

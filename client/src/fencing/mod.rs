@@ -31,7 +31,7 @@ use self::devices::Device;
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
 
-/// The state machine that decides which guest may read and write one volume, within one run of an export. It keeps a VM
+/// The state machine that decides which guest may read and write one volume, within one export process. It keeps a VM
 /// that has lost its disk to another from writing again. `T` is the caller's operation type, which the gate only
 /// queues. The gate performs no I/O.
 ///
@@ -69,10 +69,12 @@ pub struct Gate<T> {
     /// The guest turn (the volume's count of grants to guests) in which the current owner was granted the disk.
     granted_turn: GuestTurn,
     link: AttachState,
-    /// The highest guest turn that the metadata servers have reported.
+    /// The highest guest turn (the number of times the volume has been granted to a guest) that the metadata servers
+    /// have reported.
     turn: GuestTurn,
     is_shared: bool,
-    /// Whether the metadata servers had no guest on record in `turn`.
+    /// Whether the metadata servers reported that no guest was using the volume, as of the latest known count of grants
+    /// to guests (`turn`).
     is_vacant: bool,
     writes_started: u64,
     /// Number of writes in flight from sessions that are no longer served.
@@ -83,7 +85,8 @@ pub struct Gate<T> {
     effects: VecDeque<Effect<T>>,
 }
 
-/// Whether the volume is attached for guests. An attachment made only for probes does not count.
+/// Whether this client holds the right to write the volume on behalf of guests. An attachment that was made only to
+/// serve probes (reads that displace no guest) does not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AttachState {
     Free,
@@ -100,14 +103,18 @@ struct Session<T> {
     waits_since: Time,
     /// Number of this session's writes in flight.
     writes: usize,
-    /// Time at which a waiting read stops waiting for the metadata servers, and a local marker file is requested
-    /// instead.
+    /// Time at which this session's read stops waiting for the metadata servers' permission to read alongside the guest
+    /// that owns the disk. The export then records the reader in a local marker file instead, and serves the read.
     mark_at: Option<Time>,
-    /// Deadline until which a migrated guest may wait for the source's handover (D6).
+    /// For the target of a live migration, the deadline until which it waits for the source host to record that the
+    /// guest's request queues have stopped (the handover). After that the session is refused (D6).
     handover_deadline: Option<Time>,
-    /// Time of the next claim, for a session that waits for a handover or follows another guest.
+    /// Time at which this session asks the metadata servers for the disk again. Set while it waits for another guest to
+    /// give the disk up, such as the source of a live migration.
     claim_at: Option<Time>,
-    /// The only guest turn in which this handed-over session may claim the disk. In any other turn it is closed (D9).
+    /// For a session taken over from the export's previous process, the guest turn (the volume's count of grants to
+    /// guests) in which it last had the disk. It may claim the disk only while that count is unchanged. Otherwise
+    /// another guest has had the disk since, and the session is closed (D9).
     only_in: Option<GuestTurn>,
 }
 
@@ -115,7 +122,8 @@ struct Session<T> {
 enum Stage {
     /// The session has not been granted the disk. Sessions that only read alongside the owner stay in this stage.
     Fresh,
-    /// The metadata servers have granted the session's claim, but it is not served yet.
+    /// The metadata servers have granted the disk to this session's guest, but its operations still wait for the volume
+    /// to be attached or for the former guest's writes to complete.
     Granted,
     /// The session's operations start immediately.
     Served,
@@ -125,13 +133,16 @@ enum Stage {
     Closed,
 }
 
-/// The gate's state for one guest name.
+/// The access-control state of one guest of the volume, shared by all sessions with that guest's name.
 struct GuestRecord {
     reader_state: ReaderState,
-    /// The first claim number that this record covers.
+    /// The number that the next claim (request to the metadata servers for the disk) had when this record was created.
+    /// Sent with the guest's claims, to tell the servers since when this export process has observed all of the guest's
+    /// reads (D5).
     since: ClaimNumber,
-    /// Whether this run of the export has handled a request of the guest. Only then does the guest's shutdown notice
-    /// count (D2).
+    /// Whether this export process has handled a request of the guest. Only then is the guest's clean disconnect
+    /// reported to the metadata servers, because an export that has not served the guest can't know that it has stopped
+    /// using the disk elsewhere (D2).
     was_served: bool,
     is_marked: bool,
 }
@@ -143,13 +154,16 @@ enum ReaderState {
     None,
     /// The guest may read alongside the owner, but has not done so yet.
     Permitted,
-    /// The guest has read. Holds `writes_started` at its first read, or `None` if a write was in flight then.
+    /// The guest has read while another guest owns the disk. Holds the volume's count of started writes
+    /// (`writes_started`) at its first read, or `None` if a write was in flight then. It may take the disk only if that
+    /// count is unchanged, which proves that what it read is still current.
     Reading(Option<u64>),
-    /// The guest has read under an attachment that has since ended, so later writes are unknown.
+    /// The guest has read while another guest owned the disk, and this export has since lost the volume's attachment.
+    /// The disk may have been written elsewhere, so the guest's reads may be stale and its operations fail.
     Invalidated,
 }
 
-/// The gate's decision about a session's oldest waiting operation.
+/// The decision whether a guest session's oldest waiting operation starts, keeps waiting or fails.
 enum Decision {
     Start,
     /// Start the operation as a probe, which does not take the volume from its holder.
@@ -159,8 +173,9 @@ enum Decision {
 }
 
 impl<T> Gate<T> {
-    /// Creates a gate without sessions. `next_claim` must be higher than all earlier claim numbers of this run for the
-    /// volume.
+    /// Creates a gate (the state machine that decides which guest may use a volume) without sessions. `run` is the id
+    /// of this client instance. `next_claim` is the number of the gate's first request to the metadata servers, and
+    /// must be higher than all numbers that this client has used for the volume.
     pub fn new(run: ClientId, next_claim: ClaimNumber) -> Gate<T> {
         Gate {
             run,
@@ -239,7 +254,8 @@ impl<T> Gate<T> {
         None
     }
 
-    /// Returns the time since which operations have been waiting at the gate; `None` if none is waiting.
+    /// Returns the time since which operations have been waiting for the decision whether their guest may use the
+    /// volume; `None` if none is waiting.
     pub fn waits_since(&self) -> Option<Time> {
         let waiting = self.sessions.values().filter(|session| !session.waiting.is_empty());
         waiting.map(|session| session.waits_since).min()
@@ -250,8 +266,8 @@ impl<T> Gate<T> {
         self.sessions.get(&id).is_none_or(|session| session.writes == 0)
     }
 
-    /// Records that a write of the session `id` has completed or failed. Returns whether there may be new effects to
-    /// poll.
+    /// Records that a write of the session `id` has completed or failed. Returns whether this may have unblocked
+    /// another guest's operations, so that the caller must call `poll_effect`.
     pub fn written(&mut self, id: SessionId) -> bool {
         if let Some(session) = self.sessions.get_mut(&id).filter(|session| session.writes > 0) {
             session.writes -= 1;
@@ -262,7 +278,8 @@ impl<T> Gate<T> {
         true
     }
 
-    /// Notifies the gate that the volume is now attached.
+    /// Records that the requested attachment of the volume was granted, and starts the guest operations that waited for
+    /// it.
     pub fn attached(&mut self) {
         if self.link == AttachState::Attaching {
             self.link = AttachState::Attached;
@@ -270,7 +287,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Notifies the gate that the attachment was released, taken over, or not granted.
+    /// Records that the volume's attachment was released, taken over by another client, or not granted. No guest of
+    /// this export owns the disk afterwards.
     pub fn detached(&mut self) {
         self.lose_link();
         self.advance();
@@ -319,13 +337,15 @@ impl<T> Gate<T> {
             .min()
     }
 
-    /// Returns the next effect that the caller must execute, if any.
+    /// Returns the next output that the caller must execute, such as starting or failing a guest's operation, or
+    /// attaching the volume. `None` if there is none.
     pub fn poll_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
     }
 
-    /// Returns `Some` if the gate is idle and can be dropped. The value is the first claim number for the volume's next
-    /// gate.
+    /// Returns `Some` if this gate (the volume's guest access control) has no sessions and no pending work, and so can
+    /// be dropped. The value is the number from which a later gate for the volume must number its requests to the
+    /// metadata servers.
     pub fn finished(&self) -> Option<ClaimNumber> {
         let is_idle = self.sessions.is_empty() && self.pending.is_none() && self.effects.is_empty();
         (is_idle && self.orphans == 0 && self.link == AttachState::Free).then_some(self.next_claim)
@@ -412,8 +432,9 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Queues the notice that a guest has left, and forgets the guest. This applies to a handover too, so that the
-    /// guest's next session must claim the disk, which ends the handover.
+    /// Queues the notice to the metadata servers that a guest has left, and forgets the guest. A guest that has stopped
+    /// for a live migration (a handover) is forgotten too. If it resumes here instead, it must therefore claim the disk
+    /// again, which cancels the handover.
     fn queue_leave_notice(&mut self, notice: LeaveNotice) {
         self.unmark(notice.name);
         self.forget(notice.name);
@@ -476,8 +497,8 @@ impl<T> Gate<T> {
         });
     }
 
-    /// Revokes the access of each session for which `choose` returns a new stage. Refused and closed sessions are left
-    /// unchanged.
+    /// Revokes the disk access of each guest session for which `choose` returns a new access state. Sessions that are
+    /// already refused or closed are left unchanged.
     fn restage(&mut self, choose: impl Fn(SessionId, &Session<T>) -> Option<Stage>) {
         for (id, session) in &mut self.sessions {
             let is_over = matches!(session.stage, Stage::Refused(_) | Stage::Closed);
@@ -502,7 +523,8 @@ impl<T> Gate<T> {
         });
     }
 
-    /// Starts or fails the waiting operations that can be decided locally, and sends a claim for the rest.
+    /// Starts or fails the waiting guest operations that can be decided locally. For the others, sends the metadata
+    /// servers a claim: a request to let their guest use the disk.
     fn advance(&mut self) {
         self.abandon_claim();
         self.serve();
@@ -580,7 +602,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Returns whether the session may use the disk without sending a claim.
+    /// Returns whether the session may use the disk without first asking the metadata servers, because its guest has
+    /// already been granted the disk, or the volume is shared and already in use here.
     fn is_entitled(&self, session: &Session<T>) -> bool {
         let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.mode != ClaimMode::Remote;
         is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != AttachState::Free)

@@ -43,9 +43,10 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Removes a session that was handed to the next process. The guest is still connected, so this run sends no
-    /// shutdown notice for it and does not watch its process. A nameless guest does get a notice: that costs it
-    /// nothing, and the metadata servers would otherwise report that another guest has taken its disk.
+    /// Removes a guest session that was handed to the export's next process. The guest is still connected, so this
+    /// process does not report it as gone, and does not watch for its exit. A guest without a name is reported as gone
+    /// nevertheless. That does not affect it, and the metadata servers would otherwise take its next session for
+    /// another guest that has taken the disk.
     pub(super) fn transfer_out(&mut self, id: SessionId) {
         let name = self.sessions[&id].arrival.guest.name;
         self.guest_record(name).was_served &= name == GuestName::NONE;

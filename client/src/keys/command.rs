@@ -18,7 +18,8 @@ use zeroize::Zeroizing;
 
 use super::limits::{COMMAND_DEADLINE, OUTPUT_BYTES_MAX};
 
-/// Runs the command `line` to wrap `secret` under its key `name`. Returns the ticket to pass to [`unwrap`].
+/// Runs the external command `line` to encrypt `secret` under the command's key `name`. Returns the command's opaque
+/// result (the ticket), from which [`unwrap`] recovers the secret.
 pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<String, String> {
     let key = Zeroizing::new(BASE64.encode(&secret.0));
     let name = json!(name).to_string();
@@ -32,7 +33,8 @@ pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<St
     }
 }
 
-/// Runs the command `line` to recover the secret for which it issued `ticket`.
+/// Runs the external command `line` to recover a secret from `ticket`, the opaque text that the command returned when
+/// it wrapped the secret.
 pub(super) async fn unwrap(line: &[String], name: &str, ticket: &str) -> Result<Kek, String> {
     let request = format!("{}\n", json!({ "op": "unwrap", "kek": name, "wrapped": ticket }));
     let response = run(line, &request, COMMAND_DEADLINE).await?;

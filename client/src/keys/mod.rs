@@ -80,8 +80,9 @@ impl Keks {
         }
     }
 
-    /// Returns the key-encryption key `name` for wrapping, and the ticket that retrieves it again. The ticket is empty
-    /// unless the key comes from a command.
+    /// Returns the key-encryption key `name` for wrapping a volume key, and a ticket with which `for_unwrapping`
+    /// retrieves it again. If `name` refers to an external command, the key is newly generated, and the ticket is that
+    /// key as encrypted by the command. Otherwise the ticket is empty.
     ///
     /// # Errors
     /// A human-readable reason why the KEK is unavailable.

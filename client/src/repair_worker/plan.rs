@@ -15,8 +15,8 @@ enum TaskState {
     Due(Time),
     /// The volume is being attached or repaired.
     Working,
-    /// The task has finished, under an attachment with this generation. A repeated assignment with an older
-    /// `generation_seen` still refers to this task.
+    /// The repair has finished, under an attachment with this generation. An assignment of the volume whose
+    /// `generation_seen` is lower was made before that attachment, so it is a duplicate and is ignored.
     Done(Generation),
 }
 

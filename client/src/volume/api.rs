@@ -58,7 +58,8 @@ pub enum VolumeOp {
         offset: u64,
         /// Number of bytes to query.
         length: u64,
-        /// The version at which the base snapshot was taken (its cut). The disk must descend from that snapshot.
+        /// The write version at which the base snapshot was taken; blocks with a higher version count as changed. The
+        /// disk must descend from that snapshot.
         above: Version,
     },
 }

@@ -100,7 +100,8 @@ fn cut(pieces: &mut [Bytes], head: usize, tail: usize) {
     }
 }
 
-/// Converts per-chunk runs of blocks into byte extents, clipped to `start..end` and to `STATUS_EXTENTS_MAX` extents.
+/// Converts per-chunk lists of `(block count, is data)` pairs into byte extents, clipped to the byte range `start..end`
+/// and to at most `STATUS_EXTENTS_MAX` extents.
 pub(super) fn extents(start: u64, end: u64, chunks: &[Vec<(u32, bool)>]) -> Vec<StatusExtent> {
     let mut at = start / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
     let mut extents: Vec<StatusExtent> = Vec::new();

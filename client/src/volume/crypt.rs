@@ -16,7 +16,8 @@ pub enum Encryption {
     /// The volume is not encrypted.
     #[default]
     None,
-    /// The volume is encrypted, and only its wrapped key is known. That is sufficient for a repair worker.
+    /// The volume is encrypted, and only its wrapped key is known. That is sufficient for a repair worker, which copies
+    /// blocks without decrypting them.
     Locked(Arc<StoredKey>),
     /// The volume is encrypted but had no key when it was opened. Holds the key that this client will propose.
     Drafted(Arc<Draft>),

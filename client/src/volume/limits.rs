@@ -29,10 +29,11 @@ pub struct ReadAheadLimits {
     pub window_bytes: u64,
     /// Maximum read-ahead distance, in bytes.
     pub bytes_max: u64,
-    /// Minimum size of a non-sequential read that ends a sequential scan. Smaller reads are ignored, because they may
-    /// come from another program.
+    /// Minimum size in bytes of a non-sequential read that stops read-ahead for a sequential reader. Smaller reads
+    /// elsewhere on the disk are ignored, because they may come from another program in the guest.
     pub ending_bytes: u64,
-    /// Idle timeout of a sequential scan. The scan ends after one to two times this duration without progress.
+    /// Idle timeout of read-ahead. If the guest does not continue its sequential reads for one to two times this
+    /// duration, the data read ahead is dropped.
     pub timeout: Duration,
 }
 
@@ -63,21 +64,23 @@ impl Default for VolumeLimits {
 pub const SPACE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval at which writes that wait for free space are retried.
 pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of bytes of waiting writes retried per interval, until one succeeds. The last write may exceed this limit.
+/// Maximum bytes of writes that are retried per interval while they wait for free space on full devices. The last write
+/// may exceed this limit. Once one succeeds, all are retried.
 pub const SPACE_RETRY_BYTES: u64 = 1 << 20;
 
-/// Size of one operation for the IOPS limit. A larger request counts once for each started multiple of this size.
+/// Number of bytes that count as one operation for a volume's IOPS limit. A larger request counts as its size divided
+/// by this value, rounded up.
 pub const BYTES_PER_IO: u64 = 256 << 10;
-/// Minimum capacity of a token bucket, as a duration at its rate. Ensures that a late timer costs the guest no
-/// throughput.
+/// Minimum capacity of a rate limiter's token bucket, given as the time that the bucket takes to fill at its rate.
+/// Tokens then keep accumulating while a timer fires late, so the guest loses no throughput.
 pub const BUCKET_TIME: Duration = Duration::from_millis(100);
 /// Granularity of the wake-up times of rate-limited volumes, so that one timeout serves many of them.
 pub const THROTTLE_TICK: Duration = Duration::from_millis(1);
 
 /// Maximum number of read-ahead requests in flight per volume.
 pub const WINDOWS_READING_MAX: usize = 8;
-/// Length of the read-ahead pause after a guest had a deep queue, in multiples of [`ReadAheadLimits::bytes_max`] read
-/// sequentially.
+/// Length of the pause in read-ahead after a guest had so many bytes in flight that read-ahead was of no use. The pause
+/// ends when the guest has sequentially read this many times [`ReadAheadLimits::bytes_max`] bytes.
 pub const AHEAD_PAUSE_FACTOR: u64 = 8;
 
 /// Maximum number of chunks that one block status reply covers.

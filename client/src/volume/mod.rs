@@ -82,24 +82,26 @@ pub struct VolumeLayer {
     size: u64,
     limits: VolumeLimits,
     encryption: Encryption,
-    /// Pieces whose write waits for the volume's encryption key.
+    /// Parts of write operations that wait until the volume's encryption key is available.
     keyless: Vec<PieceKey>,
     /// The current time, as last supplied by the owner.
     now: Time,
-    /// Operations waiting for a permit, in order, each with its submission time.
+    /// Operations that wait to be admitted under the volume's concurrency and rate limits, in order, each with its
+    /// submission time.
     waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
     parked: no_space::ParkedWrites,
     /// The rate limiter; `None` if the volume has no rate limits.
     throttle: Option<Box<throttle::Throttle>>,
-    /// Admitted operations that are not yet completely split into pieces, in order.
+    /// Admitted operations that are not yet completely split into pieces (parts that lie in one chunk and fit in one
+    /// message), in order.
     unsplit: VecDeque<OpKey>,
     pieces: Slab<Piece>,
     /// The purpose of each operation in flight at the coordinator, keyed by its `OpToken`.
     parts: Slab<Part>,
     range_lock: RangeLock,
     ahead: ReadAhead,
-    /// Read pieces that wait for a read-ahead of their blocks to finish.
+    /// Parts of guest reads that wait because a read-ahead request for their blocks is still in flight.
     window_waiters: Vec<PieceKey>,
     planted: Planted,
     op_bytes: u64,
@@ -112,37 +114,42 @@ pub struct VolumeLayer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct OpKey(usize);
 
-/// The key of a piece in [`VolumeLayer::pieces`].
+/// The key of a piece (the part of an operation that lies in one chunk and fits in one message) in
+/// [`VolumeLayer::pieces`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PieceKey(usize);
 
-/// An operation that has been admitted (has a permit).
+/// A guest operation that has been admitted under the volume's concurrency and rate limits, and is being executed.
 struct Op {
     id: OpId,
     since: Time,
     work: AccessKind,
     start: u64,
     end: u64,
-    /// Byte offset in the volume at which the next piece starts.
+    /// Byte offset in the volume up to which this operation has been split into pieces (per-chunk parts); the next
+    /// piece starts here.
     at: u64,
     permit_bytes: u64,
-    /// Number of pieces created so far.
+    /// Number of pieces (per-chunk parts) into which this operation has been split so far.
     made: usize,
-    /// Number of pieces that have not finished.
+    /// Number of this operation's pieces (per-chunk parts) that have been created and have not finished.
     active: usize,
     error: Option<VolumeError>,
-    /// Pieces that failed without effect. They are retried if the operation waits for free space.
+    /// Byte ranges of this operation that failed without writing anything. If the cause was full devices and the volume
+    /// is set to wait for free space, only these ranges are retried.
     undone: Vec<Span>,
     /// Deadline for waiting for free space.
     space_deadline: Option<Time>,
-    /// The data read, by piece.
+    /// The data that this operation has read, with one entry per piece (per-chunk part), in order.
     read: SmallVec<[Vec<Bytes>; 1]>,
-    /// The block status results, by piece.
+    /// The results of a block status query, with one entry per chunk. Each is a list of `(block count, is data)` pairs;
+    /// in a query for changes, the flag means changed.
     status: Vec<Vec<(u32, bool)>>,
 }
 
 impl Op {
-    /// Returns whether the operation needs no further pieces, because it is fully split or has failed.
+    /// Returns whether the operation needs no further pieces (per-chunk parts), because its whole range has been split
+    /// or it has failed.
     fn is_split(&self) -> bool {
         (self.at >= self.end && self.undone.is_empty()) || self.error.is_some()
     }
@@ -154,7 +161,8 @@ struct Piece {
     /// Position of this piece among its operation's pieces.
     index: usize,
     span: Span,
-    /// Number of reads of partly written blocks that are still in flight.
+    /// Number of reads still in flight that fetch the old content of blocks which this write covers only partly
+    /// (read-modify-write).
     reading: usize,
     /// The previous content of the partly written blocks; `None` means zeroes.
     before: Vec<(BlockRange, Option<Bytes>)>,
@@ -163,18 +171,21 @@ struct Piece {
 /// The purpose of an operation submitted to the coordinator.
 #[derive(Clone, Copy, Debug)]
 enum Part {
-    /// The piece's own read, write or status query.
+    /// The actual read, write or status query of a piece (a per-chunk part of a guest operation), as opposed to a
+    /// preparatory read.
     Main(PieceKey),
-    /// The check whether the blocks of a zeroing piece are already blank.
+    /// A check whether the blocks that a discard or write-zeroes piece covers already read as zeroes, in which case
+    /// nothing is written.
     Blank(PieceKey),
     /// The read of a block that the piece overwrites only partly.
     Before(PieceKey, BlockRange),
-    /// The read of a read-ahead window.
+    /// A read-ahead request for this byte range, made for a guest that reads sequentially.
     Ahead(Span),
 }
 
 impl VolumeLayer {
-    /// Creates the layer for a volume of `size` bytes.
+    /// Creates the volume layer, which turns byte-addressed guest operations into block operations, for a volume of
+    /// `size` bytes.
     pub fn new(
         volume: VolumeId,
         size: u64,
@@ -216,8 +227,9 @@ impl VolumeLayer {
         self.size = self.size.min(size);
     }
 
-    /// Returns whether the operation of `token` was accepted before a [`shrink`](Self::shrink) and now extends past the
-    /// end of the volume. If so, it fails as invalid, regardless of the errors of its parts.
+    /// Returns whether the guest operation to which `token` belongs extends past the end of the volume, because a
+    /// rollback has made the volume smaller ([`shrink`](Self::shrink)) since the operation was accepted. If so, marks
+    /// the operation to fail as invalid, regardless of any other error.
     pub(crate) fn refuses(&mut self, token: OpToken) -> bool {
         let Some(Part::Main(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
         else {
@@ -283,8 +295,8 @@ impl VolumeLayer {
         self.operations() == 0 && self.parts.is_empty()
     }
 
-    /// Enables read-ahead, because this client is the volume's only writer until [`repeat`](Self::repeat) or
-    /// [`close`](Self::close) is called.
+    /// Notifies the volume layer that the volume is attached, which enables read-ahead. Data read ahead stays valid
+    /// because this client is the only writer, until [`repeat`](Self::repeat) or [`close`](Self::close) is called.
     pub fn attached(&mut self) {
         self.ahead.allow();
     }
@@ -531,8 +543,8 @@ impl VolumeLayer {
         }
     }
 
-    /// Completes a read-ahead window, and resumes the pieces that waited for it. `read` is `None` if it was skipped or
-    /// failed.
+    /// Completes the read-ahead request for the byte range `window`, and resumes the guest reads and writes that waited
+    /// for it. `read` is `None` if the request was skipped or failed.
     fn end_window(&mut self, token: OpToken, window: Span, read: Option<ReadOutcome>) {
         self.ahead.ended(token, read.map(|read| trimmed(window, read)));
         let mut next = Vec::new();
@@ -593,7 +605,8 @@ impl VolumeLayer {
         self.unsplit.push_back(OpKey(self.ops.insert(op)));
     }
 
-    /// Splits admitted operations into pieces and starts them, up to the limits on concurrent pieces.
+    /// Splits admitted operations into pieces (parts that lie in one chunk and fit in one message) and starts them, up
+    /// to the limits on concurrent pieces.
     fn pump(&mut self) {
         let mut turns = self.unsplit.len();
         while turns > 0 && self.pieces.len() < self.limits.pieces_max {
@@ -644,7 +657,8 @@ impl VolumeLayer {
         }
     }
 
-    /// Starts a piece that no longer conflicts with any earlier piece.
+    /// Starts a piece (a per-chunk part of a guest operation) once no earlier, conflicting piece holds any of its
+    /// blocks.
     fn start_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         match &self.ops[piece.op.0].work {
@@ -673,7 +687,8 @@ impl VolumeLayer {
         }
     }
 
-    /// Issues the piece's own operation to the coordinator. Any partly written blocks must already have been read.
+    /// Issues the read, write or status query of a piece (a per-chunk part of a guest operation) to the replication
+    /// coordinator. For a write, the old content of partly covered blocks must already have been read.
     fn submit_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         let range = piece.span.blocks();
@@ -793,7 +808,7 @@ impl VolumeLayer {
         self.end_piece(key, None);
     }
 
-    /// Finishes a piece, and starts the pieces that waited for its blocks.
+    /// Finishes a piece (a per-chunk part of a guest operation), and starts the overlapping pieces that waited for it.
     fn end_piece(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.remove(key.0);
         let mut next = Vec::new();
@@ -811,7 +826,8 @@ impl VolumeLayer {
         }
     }
 
-    /// Replies to the operation if all its pieces have finished, or parks it if it must wait for free space.
+    /// Replies to a guest operation once all its per-chunk parts have finished. A write that full devices have refused
+    /// is instead queued for retry, if the volume is set to wait for free space.
     fn end_op(&mut self, key: OpKey) {
         let op = &self.ops[key.0];
         if op.active > 0 || !op.is_split() {

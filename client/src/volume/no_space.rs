@@ -17,9 +17,10 @@ use super::{Op, OpKey, VolumeLayer};
 #[derive(Default)]
 pub(super) struct ParkedWrites {
     pub(super) is_allowed: bool,
-    /// The parked operations, least recently tried first.
+    /// The writes that full devices have refused and that wait to be retried, least recently tried first.
     pub(super) ops: VecDeque<Op>,
-    /// Whether a parked operation has succeeded since the last retry.
+    /// Whether a write that was waiting for free space has succeeded since the last round of retries. If so, the next
+    /// round retries all waiting writes.
     pub(super) has_found_space: bool,
 }
 

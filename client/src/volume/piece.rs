@@ -77,7 +77,8 @@ impl Span {
 }
 
 impl AccessKind {
-    /// Returns the first piece of `offset..end`, the remaining range of an operation.
+    /// Returns the byte range of an operation's next piece: the longest prefix of the remaining range `offset..end`
+    /// that lies in one chunk and can be sent as one request.
     pub(super) fn next_span(&self, offset: u64, end: u64) -> Span {
         let chunk_end = (offset / CHUNK_BYTES + 1) * CHUNK_BYTES;
         let limit = end.min(chunk_end);

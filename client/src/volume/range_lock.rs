@@ -8,7 +8,8 @@ use cairn_proto::units::BlockRange;
 
 use super::PieceKey;
 
-/// A FIFO range lock: the pieces that hold block ranges or wait for them.
+/// A FIFO lock on block ranges, which orders overlapping operations. Records the pieces (per-chunk parts of operations)
+/// that hold a range or wait for one.
 #[derive(Default)]
 pub(super) struct RangeLock {
     chunks: BTreeMap<ChunkIndex, Vec<Entry>>,
@@ -19,7 +20,7 @@ pub(super) struct RangeLock {
 }
 
 struct Entry {
-    /// The piece that requested the range; `None` for a read-ahead.
+    /// The piece (per-chunk part of a guest operation) that requested the block range; `None` for a read-ahead.
     piece: Option<PieceKey>,
     range: BlockRange,
     exclusive: bool,
@@ -34,7 +35,8 @@ impl Entry {
 }
 
 impl RangeLock {
-    /// Requests `range` for `piece`. Returns `true` if it is granted immediately.
+    /// Requests the lock on the block range `range` for `piece`, a per-chunk part of a guest operation. The lock is
+    /// shared unless `exclusive` is set. Returns `true` if it is granted immediately; otherwise the request is queued.
     pub(super) fn acquire(&mut self, piece: PieceKey, range: BlockRange, exclusive: bool) -> bool {
         self.push(Some(piece), range, exclusive)
     }

@@ -16,39 +16,42 @@ use super::api::ReadAheadBytes;
 use super::limits::{AHEAD_PAUSE_FACTOR, ReadAheadLimits, WINDOWS_READING_MAX};
 use super::piece::Span;
 
-/// The read-ahead state of one volume, which tracks a single sequential scan.
+/// The read-ahead state of one volume. Tracks a single scan: a series of guest reads in which each begins where the
+/// previous one ended.
 pub(super) struct ReadAhead {
     limits: ReadAheadLimits,
     is_allowed: bool,
-    /// Offset at which the scan's next read is expected.
+    /// Byte offset at which the guest's next read must begin to count as sequential; `None` before the first read.
     next: Option<u64>,
-    /// Number of bytes read sequentially, excluding the scan's first read.
+    /// Number of bytes in the guest's current series of sequential reads, excluding its first read.
     scanned: u64,
-    /// Lowest offset at which the next read-ahead window may begin.
+    /// Lowest byte offset at which the next read-ahead request may begin, so that no range is requested twice.
     planned: u64,
-    /// Read-ahead is paused until `scanned` reaches this value.
+    /// Number of sequentially read bytes (`scanned`) at which read-ahead resumes, after it was paused because the guest
+    /// had many bytes in flight by itself.
     paused_until: u64,
-    /// Whether the scan has advanced since the last call of [`age`](Self::age).
+    /// Whether the guest has continued reading sequentially since the last call of [`age`](Self::age).
     has_moved: bool,
-    /// The read-ahead windows, in offset order. None is further from the scan's position than `bytes_max` plus one
-    /// window.
+    /// The ranges (windows) that have been or are being read ahead, in offset order. None is further from the guest's
+    /// read position than `bytes_max` plus the size of one window.
     windows: VecDeque<Window>,
-    /// Number of read-ahead requests in flight, including those of dropped windows.
+    /// Number of read-ahead requests in flight, including those whose data is no longer wanted.
     reading: usize,
     bytes: ReadAheadBytes,
 }
 
 struct Window {
     span: Span,
-    /// The window's data, or the token of its read while that is in flight.
+    /// The data that was read ahead for this range, or `Err` with the token of the read request while that is in
+    /// flight.
     content: Result<Vec<Bytes>, OpToken>,
 }
 
-/// The result of looking up a read in the read-ahead windows.
+/// The result of looking up a guest's read in the data that was read ahead.
 pub(super) enum CacheLookup {
-    /// The windows don't cover the whole read.
+    /// The ranges that were read ahead don't cover the whole read, so it must go to the devices.
     Miss,
-    /// The windows cover the whole read, but one of them is still being read.
+    /// Read-ahead covers the whole read, but one of its requests is still in flight.
     Pending,
     /// The complete data of the read.
     Hit(Vec<Bytes>),
@@ -75,7 +78,7 @@ impl ReadAhead {
         (self.is_allowed, self.reading) = (true, 0);
     }
 
-    /// Disables read-ahead and drops all windows, because other clients may write from now on.
+    /// Disables read-ahead and drops all data read ahead, because other clients may write from now on.
     pub(super) fn forbid(&mut self) {
         self.is_allowed = false;
         self.end_scan();
@@ -85,12 +88,13 @@ impl ReadAhead {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Returns whether the sequential scan is long enough to trigger read-ahead.
+    /// Returns whether the guest has read enough bytes sequentially to trigger read-ahead.
     pub(super) fn is_scanning(&self) -> bool {
         self.scanned >= self.limits.window_bytes
     }
 
-    /// Ends the scan if it has not advanced since the last call.
+    /// Drops the data read ahead and resets the detection of sequential reads, if the guest has not continued reading
+    /// sequentially since the last call.
     pub(super) fn age(&mut self) {
         if !std::mem::take(&mut self.has_moved) {
             self.end_scan();
@@ -102,7 +106,8 @@ impl ReadAhead {
         self.windows.clear();
     }
 
-    /// Records a guest read. Returns whether it continues a scan for which windows should be read ahead.
+    /// Records a guest read. Returns whether it continues a series of sequential reads that is long enough for
+    /// read-ahead.
     pub(super) fn note_read(&mut self, offset: u64, length: u64) -> bool {
         if self.next == Some(offset) {
             (self.scanned, self.has_moved) = (self.scanned + length, true);
@@ -118,8 +123,8 @@ impl ReadAhead {
     }
 
     /// Returns whether read-ahead is useful for a guest with `bytes_in_flight`. Above `bytes_max`, the guest keeps the
-    /// devices busy by itself. Read-ahead then pauses for a while, because such a guest's queue also runs empty
-    /// briefly, and windows would only add requests.
+    /// devices busy by itself, and read-ahead would only add requests. It then stays paused for a while, so that it
+    /// does not restart whenever such a guest's queue runs empty for a moment.
     pub(super) fn is_needed(&mut self, bytes_in_flight: u64) -> bool {
         if bytes_in_flight > self.limits.bytes_max {
             self.paused_until = self.scanned + AHEAD_PAUSE_FACTOR * self.limits.bytes_max;
@@ -127,7 +132,8 @@ impl ReadAhead {
         self.scanned >= self.paused_until
     }
 
-    /// Returns the next window to read ahead in a volume of `size` bytes, if one is due. Never returns a window twice.
+    /// Returns the next byte range to read ahead in a volume of `size` bytes, if one is due. Never returns a range
+    /// twice.
     pub(super) fn next_window(&mut self, size: u64) -> Option<Span> {
         let next = self.next.filter(|_| self.reading < WINDOWS_READING_MAX)?;
         let offset = self.planned.max(next) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
@@ -140,7 +146,7 @@ impl ReadAhead {
         Some(Span { offset, length })
     }
 
-    /// Records that the read of the window `span` has started.
+    /// Records that the read-ahead request `token` for the byte range `span` has started.
     pub(super) fn began(&mut self, token: OpToken, span: Span) {
         self.reading += 1;
         self.windows.push_back(Window {
@@ -149,7 +155,8 @@ impl ReadAhead {
         });
     }
 
-    /// Records that a window's read has ended. `content` is `None` if the read was skipped or failed.
+    /// Records that the read-ahead request `token` has ended, and stores its data. `content` is `None` if the request
+    /// was skipped or failed.
     pub(super) fn ended(&mut self, token: OpToken, content: Option<Vec<Bytes>>) {
         self.reading -= 1;
         self.bytes.read += content.iter().flatten().map(|bytes| bytes.len() as u64).sum::<u64>();
@@ -161,14 +168,15 @@ impl ReadAhead {
         }
     }
 
-    /// Drops the windows that overlap `span`, which is about to be written.
+    /// Drops the read-ahead buffers that overlap the byte range `span`, which is about to be written.
     pub(super) fn forget(&mut self, span: Span) {
         if !self.windows.is_empty() {
             self.windows.retain(|window| !window.span.overlaps(span));
         }
     }
 
-    /// Looks up the data of the read `span`. On a hit, drops the windows that the read has consumed to their end.
+    /// Looks up the byte range `span` of a guest's read in the read-ahead buffers. On a hit, drops the buffers that the
+    /// read has consumed to their end.
     pub(super) fn take(&mut self, span: Span) -> CacheLookup {
         if self.windows.is_empty() {
             return CacheLookup::Miss;

@@ -55,7 +55,8 @@ const CHECKABLE: [Rpc; 15] = [
     Rpc::DiscardFound,
 ];
 
-/// RPCs with which a process starts to use the cluster's shared formats, so its feature level is checked. The admin API
+/// RPCs with which a process joins the cluster or starts to use a volume. For these, the leader checks that the
+/// caller's binary supports the cluster's feature level (the version of its data and wire formats). The admin API
 /// accepts all versions.
 const ENTRANCES: [Rpc; 7] = [
     Rpc::AddMember,
@@ -84,7 +85,8 @@ pub(crate) struct ServiceContext {
     pub(super) id: u64,
     identity: Identity,
     pub(super) relay: Arc<Relay>,
-    /// Limits the threads that compute the overview of a metadata recovery.
+    /// Limits how many threads at a time compute the progress report of a metadata recovery (the rebuilding of lost
+    /// metadata from the nodes' reports).
     pub(super) overviews: Arc<Pool<Fingerprint>>,
     pub(super) dir: Arc<Path>,
     refusals: Arc<Mutex<RefusalLog>>,
@@ -241,9 +243,10 @@ fn remote_of(extensions: &Extensions) -> Arc<RemotePeer> {
 /// each closure of each handler.
 type AnyValue = Box<dyn Any + Send>;
 type PendingValue<'a> = Pin<Box<dyn Future<Output = Result<AnyValue, Status>> + Send + 'a>>;
-/// A closure that runs on the driver thread after the caller has been authorized.
+/// A handler's closure that runs on the driver thread (which owns the Raft node and the state) after the caller has
+/// been authorized.
 type AuthorizedFn<T> = Box<dyn FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send>;
-/// A callback that runs on the driver thread once a proposed command has been applied.
+/// A callback that runs on the Raft driver thread once a proposed command has been applied to the state.
 type OnApplied = Box<dyn FnOnce(Outcome, &mut Context<'_>) -> AnyValue + Send>;
 
 fn erase<T: Send + 'static>(
@@ -271,8 +274,8 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Returns the feature level of the caller's binary. A caller that sends none counts as not upgraded, and gets the
-    /// cluster's current level.
+    /// Returns the feature level (the newest format version) that the caller's binary supports. A caller that sends
+    /// none counts as not upgraded, and gets the cluster's current level.
     pub(crate) fn level(&self) -> Level {
         self.level.unwrap_or_else(|| self.calls.succession().level())
     }
@@ -297,7 +300,8 @@ impl Call {
         downcast(self.propose_erased(Box::new(make), then))
     }
 
-    /// Runs a linearizable read on the driver's thread.
+    /// Authorizes the caller and runs `query` against the replicated state as a linearizable read, on the Raft driver
+    /// thread.
     pub(crate) fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
@@ -305,7 +309,8 @@ impl Call {
         downcast(self.read_erased(erase(query)))
     }
 
-    /// Runs `read_local` on the driver thread against this server's local state. Not linearizable: the state may be stale.
+    /// Authorizes the caller and runs `look` against this server's local copy of the state, on the Raft driver thread.
+    /// Not linearizable: the state may be stale.
     pub(crate) fn read_local<T: Send + 'static>(
         &self,
         look: impl FnOnce(&mut Context<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
@@ -354,7 +359,8 @@ impl Call {
         })
     }
 
-    /// Checks the peer's certificate again. During a long-lived stream its key may be revoked or its root replaced.
+    /// Checks the peer's certificate again, because during a long-lived stream the peer's key may be revoked, or the
+    /// root key that signed the certificate may be replaced.
     pub(crate) fn check_peer(&self) -> Result<(), Status> {
         self.calls.peer(&self.remote).map(drop)
     }
@@ -372,8 +378,8 @@ impl Call {
         }
     }
 
-    /// During a metadata recovery, re-adds the caller to the list of principals if the recovered state lacks it (rule
-    /// M9).
+    /// While lost metadata is being recovered, re-adds the caller to the list of principals (known users and hosts)
+    /// from its certificate, if the recovered state lacks it (rule M9).
     async fn readmit(&self) -> Result<(), Status> {
         if !self.calls.succession().is_recovering() || self.caller.own_roles.is_some() {
             return Ok(());
@@ -426,9 +432,9 @@ impl Call {
         }
     }
 
-    /// Confirms an "unknown key" or "volume not found" error with a linearizable read before it is returned. *Why:* 1.
-    /// This member lags or is no longer the leader. 2. It has not learned of a new key or volume. 3. The client treats
-    /// the error as final, and its guest gets I/O errors.
+    /// Confirms an "unknown key" or "volume not found" error with a linearizable read before it is returned. Without
+    /// that, this could happen: 1. This server lags or is no longer the leader. 2. It has not learned of a new key or
+    /// volume, and returns the error. 3. The client treats the error as final, and its VM gets I/O errors.
     async fn confirm_error(&self, status: Status) -> Status {
         let call = self.clone();
         match code_of(&status) {

@@ -484,8 +484,8 @@ fn devices_of<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId>
     groups.flat_map(Group::listed_devices).copied().collect()
 }
 
-/// Returns the addresses and keys that clients need to connect to each device in `groups`. The signed `card` field is
-/// left empty.
+/// Returns the addresses and key fingerprints that clients need to connect to each device in `groups`. The `card` field
+/// (the device's identity, signed by the cluster's root key) is left empty, to be signed later.
 pub(crate) fn routes_of<'a>(
     groups: impl Iterator<Item = &'a Group>,
     world: &Context<'_>,

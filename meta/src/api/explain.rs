@@ -148,8 +148,9 @@ pub(super) fn hosts_of_node(state: &State, id: NodeId) -> impl Iterator<Item = &
         .chain([state.nodes()[&id].domain.host.as_str()])
 }
 
-/// Returns the `stopped` volumes plus the clones that would stop with them. A clone stops if a group of one of its
-/// origin volumes has no readable replica left.
+/// Returns the volumes in `stopped`, which a simulated outage makes unavailable, plus the clones that would become
+/// unavailable with them. A clone is affected if a volume that it was cloned from has a group with no readable replica
+/// left. `stops` tells whether a device is part of the outage.
 pub(super) fn with_clones(
     world: &Context<'_>,
     stopped: &BTreeSet<VolumeId>,

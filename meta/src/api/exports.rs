@@ -32,7 +32,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the exports that are in the state `wanted` and serve at least one guest.
+    /// Returns the exports (processes that serve volumes to VMs) whose liveness state is `wanted` and that serve at
+    /// least one guest.
     pub(crate) fn needed_exports(&self, wanted: State) -> impl Iterator<Item = (&String, &exports::Export)> {
         self.state
             .exports
@@ -41,7 +42,8 @@ impl Context<'_> {
     }
 }
 
-/// Returns the name and guest of up to `UNHEALTHY_MAX` of `volumes`, skipping those that the caller may not see.
+/// Returns the volume name and a description of the VM that uses it, for up to `UNHEALTHY_MAX` of `volumes`. Skips
+/// volumes that the caller may not see.
 pub(super) fn guests(world: &Context<'_>, access: &Access, volumes: &BTreeSet<VolumeId>) -> Vec<ExportGuest> {
     let visible = volumes
         .iter()
@@ -121,8 +123,8 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
     removed.await
 }
 
-/// Returns a problem for each export that is down and has guests. An export without guests may be down, because its
-/// host may be switched off to save power.
+/// Returns a health problem for each export (a process that serves volumes to VMs) that is down and has guests. An
+/// export without guests is not reported, because its host may have been switched off to save power.
 pub(super) fn problems(world: &Context<'_>, access: &Access) -> Vec<Problem> {
     let down = world.needed_exports(State::Down).take(UNHEALTHY_MAX);
     Vec::from_iter(down.map(|export| {

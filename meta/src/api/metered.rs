@@ -29,8 +29,8 @@ use crate::state::Refusal;
 pub(crate) struct MeteredService {
     router: Arc<Router>,
     calls: Arc<ServiceContext>,
-    /// Memory in use by each caller key. The pool itself is unlimited, because a total limit would have to grow with
-    /// the cluster.
+    /// Bytes of memory in use by the RPCs of each caller key. Only each key's amount is limited, not the total, because
+    /// a total limit would have to grow with the cluster.
     memory: Arc<Pool<Fingerprint>>,
 }
 

@@ -34,7 +34,8 @@ service! {
     }
 }
 
-/// Returns the id of the current incarnation of the device with this UUID. The device may have been removed.
+/// Returns the id of the current incarnation (the latest formatting) of the device with this UUID. The device may have
+/// been removed from the cluster.
 pub(super) fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
     let uuid: DeviceUuid = parse(uuid, "a device's UUID")?;
     let formats = state

@@ -27,13 +27,15 @@ type Key = (String, String);
 pub(crate) struct ProblemTracker {
     pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) changes: SlowChanges,
-    /// Commands to end mutes, which the leader has yet to propose.
+    /// Commands that the leader has yet to propose, each ending a mute (an operator's silencing of a health problem)
+    /// that has expired or whose problem got worse.
     pub(crate) ended: Vec<EndMute>,
     since_ms: BTreeMap<Key, u64>,
 }
 
 impl ProblemTracker {
-    /// Clears all state except `backups`. Called when the leader changes.
+    /// Forgets what this server has tracked about health problems, keeping only `backups`, the handle of the periodic
+    /// metadata backups. Called when the leader changes.
     pub(crate) fn reset(&mut self) {
         *self = ProblemTracker {
             backups: self.backups.take(),
@@ -50,8 +52,8 @@ fn matches_key((code, subject): &Key, problem: &Problem) -> bool {
     *code == problem.code && (subject.is_empty() || *subject == problem.subject)
 }
 
-/// Limits the number of problems per code, so that a hundred dead nodes do not hide an unavailable volume. Sorts the
-/// result with the most severe first.
+/// Keeps at most `PROBLEMS_PER_CODE_MAX` health problems for each problem code and summarizes the rest, so that a
+/// hundred dead nodes do not hide an unavailable volume. Sorts the result with the most severe first.
 pub(super) fn limit_per_code(mut problems: Vec<Problem>) -> Vec<Problem> {
     let mut counts = BTreeMap::<String, usize>::new();
     problems.retain(|problem| {
@@ -68,8 +70,8 @@ pub(super) fn limit_per_code(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// Returns the reason why `mute` no longer applies (it expired, or the problem got worse), or `None` if it still
-/// applies.
+/// Returns the reason why `mute`, an operator's silencing of a health problem, no longer applies: it expired, or the
+/// problem got worse. Returns `None` if it still applies.
 fn mute_end_reason(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) -> Option<&'static str> {
     let is_worse = |it: &Problem| matches_key(key, it) && mute.extents.get(&it.subject) < Some(&it.extent);
     match mute.until_ms <= now_ms {
@@ -89,8 +91,8 @@ fn to_mute(key: &Key, mute: &Mute) -> admin::Mute {
     }
 }
 
-/// Sets the start time and mute of each problem in `status`, and moves muted problems and those of severity `Notice` to
-/// `status.notices`.
+/// Annotates each health problem in `status` with the time at which it was first seen and with the operator's mute, if
+/// one covers it. Moves muted problems and those of severity `Notice` to `status.notices`.
 pub(super) fn classify(world: &mut Context<'_>, access: &Access, status: &mut ClusterStatus) {
     let now_ms = world.clocks().stamp_ms();
     let tracker = &mut world.leader.problems;
@@ -124,8 +126,8 @@ pub(super) fn classify(world: &mut Context<'_>, access: &Access, status: &mut Cl
     (status.problems, status.notices) = std::mem::take(&mut status.problems).into_iter().partition(counts);
 }
 
-/// Periodically evaluates the health problems without a status request, to record their start times, end mutes and
-/// update the metric.
+/// Evaluates the health problems periodically, even when no client requests the status. This records when each problem
+/// started, ends mutes (operators' silencings) that no longer apply, and updates the problem metric.
 pub(crate) fn review(world: &mut Context<'_>) {
     let access = Access {
         name: String::new(),

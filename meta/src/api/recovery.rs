@@ -84,14 +84,15 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
     .await
 }
 
-/// Makes all nodes report their space usage again, because reports about volumes that were not yet served were
-/// discarded.
+/// Makes all nodes report their space usage again. Called when a metadata recovery puts volumes back into service,
+/// because earlier usage reports about those volumes were discarded.
 fn request_usage(world: &mut Context<'_>) {
     world.leader.heal.usage = Default::default();
 }
 
-/// Whether the recovery should still wait for running clients to report. After `finish`, a client that the state does
-/// not know would need a new credential.
+/// Whether a metadata recovery should still wait for running clients to report the volumes that they have attached.
+/// Reporting puts a client back on the list of principals; once the recovery has finished, an unlisted client needs a
+/// new credential.
 fn awaits_clients(world: &Context<'_>) -> bool {
     let state = world.state;
     let view = &world.leader.heal;
@@ -103,13 +104,14 @@ fn awaits_clients(world: &Context<'_>) -> bool {
     state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.discovered().iter().any(is_awaited))
 }
 
-/// Returns a copy of the state, and whether the recovery is still waiting for clients to report.
+/// Returns the input for the progress report of a metadata recovery: a copy of the state, and whether the recovery is
+/// still waiting for clients to report their attached volumes.
 fn capture_state(world: &Context<'_>) -> (State, bool) {
     (world.state.clone(), awaits_clients(world))
 }
 
-/// Builds the overview of a recovery. Iterates over all found volumes, so it runs on a separate thread instead of the
-/// Raft thread.
+/// Builds the progress report of a metadata recovery. Iterates over all volumes that the recovery has discovered, so it
+/// runs on a separate thread instead of the Raft thread.
 async fn overview((state, awaits_clients): (State, bool), place: Option<Charge>) -> Result<Recovery, Status> {
     let described = tokio::task::spawn_blocking(move || {
         // Keep the slot reserved here, because the thread continues even if the request is cancelled.

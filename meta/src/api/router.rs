@@ -127,7 +127,7 @@ fn decode<T: Message + Default>(message: Bytes) -> Result<T, Status> {
     T::decode(message).map_err(undecodable)
 }
 
-/// gRPC prescribes `INTERNAL` for a request that can't be parsed.
+/// Converts a request's decoding error to a gRPC status. gRPC prescribes `INTERNAL` for a request that can't be parsed.
 fn undecodable(error: prost::DecodeError) -> Status {
     Status::internal(error.to_string())
 }

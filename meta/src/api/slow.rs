@@ -154,7 +154,7 @@ struct Names<'a> {
     neighbour: Option<&'a str>,
 }
 
-/// Returns the kind of `cause`, a message that describes it, and a suggested remedy.
+/// Describes one `cause` of a volume's slow I/O. Returns its kind, a message for the operator, and a suggested remedy.
 fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
     let Names {
         volume,

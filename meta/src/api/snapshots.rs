@@ -55,8 +55,9 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Resolves `snapshot` to its layer number. The layer may belong to a bookmark, or may not exist if the caller gave a
-/// number instead of a name.
+/// Resolves `snapshot` to its layer number, which identifies a snapshot within its volume. The number may belong to a
+/// bookmark (the record of a deleted snapshot). If the caller gave a number instead of a name, it is returned without
+/// checking that it exists.
 pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> Result<Layer, Refusal> {
     let named = || volume.history.named(&snapshot.name).map(|(layer, _)| layer);
     snapshot
@@ -66,8 +67,8 @@ pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
         .ok_or_else(|| volume.no_snapshot(&format!("`{:.128}`", snapshot.name)))
 }
 
-/// Whether the devices have yet to confirm that they froze `snapshot`. Also checks the leader's in-memory view, which
-/// learns of a confirmation shortly before the replicated state.
+/// Whether the devices have yet to confirm that they have all data of `snapshot` and accept no further writes to it.
+/// Also checks the leader's in-memory records, which learn of a confirmation shortly before the replicated state.
 pub(super) fn is_unconfirmed(world: &Context<'_>, id: VolumeId, snapshot: &history::Snapshot) -> bool {
     snapshot.is_unconfirmed() && world.leader.heal.frozen_cut(world.state, id) < snapshot.cut
 }
@@ -177,8 +178,9 @@ async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result
     }
 }
 
-/// Builds the response for the committed snapshots `names`. They count as taken only once their devices have frozen
-/// them (rule T2); until then the response has only `waits_for`.
+/// Builds the `CreateSnapshots` response for the committed snapshots `names`. A snapshot counts as taken only once its
+/// devices have confirmed that they hold all its data and accept no further writes to it (rule T2). Until then the
+/// response has only `waits_for`.
 fn confirmed_response(
     world: &mut Context<'_>,
     names: &[(VolumeId, String)],

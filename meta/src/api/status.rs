@@ -46,7 +46,7 @@ pub(crate) fn status(world: &mut Context<'_>, access: &Access) -> ClusterStatus 
     status
 }
 
-/// Returns the cluster status with its counters and all problems, before mutes are applied.
+/// Returns the cluster status with its counters and all health problems, including those that an operator has muted.
 pub(super) fn with_problems(world: &Context<'_>, access: &Access) -> ClusterStatus {
     let mut status = survey(world, access);
     let backups = world.leader.problems.backups.as_ref();
@@ -192,8 +192,8 @@ fn holders(world: &Context<'_>, access: &Access) -> (u64, Vec<ClientAttachments>
     (counted.len() as u64, holders)
 }
 
-/// Advances the incremental health survey by one step. Returns whether there is a backlog, that is, too many unhealthy
-/// volumes to inspect in one pass.
+/// Inspects the next batch of volumes in the leader's incremental count of unhealthy volumes. Returns whether there is
+/// a backlog, that is, too many unhealthy volumes to inspect in one pass.
 pub(crate) fn advance_survey(world: &mut Context<'_>) -> bool {
     let leader = &mut *world.leader;
     let now = world.now;

@@ -144,15 +144,17 @@ async fn delete_tenant(
         .await
 }
 
-/// Runs the leader's periodic work for tenants (node policies and usage quotas), and returns the commands to propose.
+/// Runs the leader's periodic work for tenants. Updates the lists of full volumes and public snapshots that storage
+/// nodes enforce, and returns commands which record that a tenant has gone over, or back under, its quota of used
+/// bytes.
 pub(super) fn enforce(world: &mut Context<'_>) -> Vec<Command> {
     world.leader.retention.policies.step(world.state);
     let is_complete = || !world.state.is_recovering() && is_usage_known(world);
     world.leader.heal.usage.tenants.crossings(world.state, is_complete)
 }
 
-/// Returns a problem for each tenant that has reached a quota and that the caller may see. The severity is `Warning`
-/// only for the tenant's own credentials.
+/// Returns a health problem for each tenant that has reached a quota and that the caller may see. Its severity is
+/// raised to `Warning` if the caller's credential belongs to that tenant.
 pub(super) fn problems(world: &Context<'_>, access: &Access) -> Vec<Problem> {
     let all = world.state.tenants().iter();
     let full = all

@@ -42,8 +42,9 @@ impl Context<'_> {
         self.servers().any(|it| it.level >= next).then_some(next)
     }
 
-    /// Returns a command to record a metadata server's version or restart, if this leader has received one that the
-    /// state lacks. Ignores reports from before the election, which may be older than the state.
+    /// Returns a command that records a metadata server's new software version or restart, if this leader knows of one
+    /// that the replicated state lacks. Ignores reports received before this leader's election, which may be older than
+    /// the state.
     fn due_program_update(&self) -> Option<NoteProgram> {
         let live = self
             .leader
@@ -56,7 +57,8 @@ impl Context<'_> {
         all.find_map(|(id, program)| self.state.program_update(id, program))
     }
 
-    /// Whether every running process has had time to report its feature level to this leader.
+    /// Whether this leader knows the software versions in the cluster: every running process has had time to report its
+    /// feature level (the newest format version it supports), and no metadata server's report is still uncommitted.
     fn knows_programs(&self) -> bool {
         self.now.saturating_since(self.leader.heal.leader_since) >= Duration::from_millis(FIRST_REPORTS_MS)
             && self.due_program_update().is_none()
@@ -82,8 +84,9 @@ impl Context<'_> {
         self.state.due_upgrade(self.check_ready().is_ok(), now_ms)
     }
 
-    /// Checks that the servers in `job_request` can restart safely, using both the replicated state and the leader's in-memory
-    /// knowledge.
+    /// Checks that the metadata server and storage nodes in `job_request` can restart now without blocking a volume or
+    /// costing the Raft quorum. Uses both the replicated state and the leader's in-memory knowledge of liveness and
+    /// replica health.
     fn check_restart_of(&self, job_request: &ReserveRestart) -> Result<(), Refusal> {
         // Count a device only after it has been up for a while. Otherwise: 1. A node restarts within a second and
         // misses writes. 2. The holder has not reported that yet. 3. The next node stops.

@@ -406,8 +406,8 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     call.propose(make, |outcome, _| volume_of(outcome)).await
 }
 
-/// Changes a volume's `shared` flag. That takes a separate command, so a request with other changes is rejected: a
-/// guest must not see it half applied.
+/// Changes a volume's `shared` flag, which lets all guests of one export write to the volume. The flag has a Raft
+/// command of its own, so a `request` that also changes other fields is rejected: it could not be applied atomically.
 async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
     let volume = request.volume.clone();
     let shared = Some(shared);
@@ -643,7 +643,8 @@ pub(crate) fn unfinished(world: &Context<'_>, access: &Access) -> Vec<Problem> {
     left.take(UNHEALTHY_MAX).collect()
 }
 
-/// Fails if the metadata may be an old copy. An old copy may lack a restore or a clone, so it must not delete anything.
+/// Fails if this server may have been started from an old copy of the metadata. Called before volume `id` or its
+/// snapshots are deleted, because an old copy may not know that the volume was restored from the trash or cloned.
 fn check_not_behind(world: &Context<'_>, id: VolumeId) -> Result<(), Refusal> {
     world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
 }

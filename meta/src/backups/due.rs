@@ -13,7 +13,8 @@ use crate::state::backups::{BackupRecord, FinishJob, JobKind, JobResult, JobSpec
 use crate::state::history::RequestId;
 use crate::state::{Refusal, State};
 
-/// Summary of the open backup jobs for each store that has a running mover.
+/// Summary of the queued and running backup jobs of each backup store, used to decide whether a schedule may add more.
+/// Covers only stores that a running mover (a process that executes the jobs) serves.
 #[derive(Debug, Default)]
 pub struct Queues(BTreeMap<String, Queue>);
 
@@ -74,7 +75,8 @@ impl Queues {
         Some((order, schedule.freeze))
     }
 
-    /// Returns the due jobs that need no snapshot: the backup of the metadata, and store sweeps.
+    /// Returns commands that enqueue the due jobs that need no volume snapshot: the scheduled backup of the cluster's
+    /// metadata, and sweeps (garbage collection) of backup stores.
     pub(crate) fn due_jobs(&self, state: &State, now_ms: u64) -> Vec<QueueJob> {
         let unswept = state.backups.stores.iter().filter(|(name, store)| {
             let (last_ms, pause_ms) = match &store.sweep {
@@ -101,8 +103,9 @@ impl Queues {
     }
 }
 
-/// Returns commands that fail the scheduled jobs whose snapshots remain unconfirmed for too long. *Why:* 1. A few
-/// hundred volumes are unavailable. 2. Their jobs fill the store's queue. 3. No healthy volume gets a backup.
+/// Returns commands that fail the scheduled backup jobs whose snapshots the devices have not confirmed within
+/// `UNCONFIRMED_JOB_MS`. Without that: 1. A few hundred volumes are unavailable. 2. Their jobs cannot start, and fill
+/// the store's queue. 3. No healthy volume gets a backup.
 pub(crate) fn stalled(state: &State, now_ms: u64) -> Vec<FinishJob> {
     let stalled = state.backups.open.iter().filter(|(_, job)| {
         let snapshot = || {

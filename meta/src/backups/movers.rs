@@ -1,5 +1,5 @@
-//! Tracks the running movers and leases backup jobs to them. A lease only avoids duplicate work: two movers on one job
-//! are safe by rule BK2.
+//! Tracks the running movers (the processes that copy data to and from backup stores) and leases backup jobs to them. A
+//! lease only avoids duplicate work: the store stays consistent even if two movers run the same job (rule BK2).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::state::backups::{Job, JobKind, JobSpec};
 use crate::state::upgrade::{ProcessRef, ProcessVersion};
 use crate::state::{Refusal, State};
 
-/// Identifies a mover process by its principal's name and the id of its current run.
+/// Identifies a mover (a process that executes backup jobs) by its principal's name and an id that the process chooses
+/// each time it starts.
 pub(crate) type MoverId = (String, u64);
 
 #[derive(Clone, Debug, Default)]
@@ -32,12 +33,13 @@ pub(crate) struct Mover {
 #[derive(Debug, Default)]
 pub(crate) struct Movers {
     all: BTreeMap<MoverId, Mover>,
-    /// Time before which no jobs are assigned, because movers may not yet have reported their current jobs to this new
-    /// leader.
+    /// Time before which no backup jobs are assigned, because the running mover processes may not yet have told this
+    /// new leader which jobs they are already executing.
     assign_from: Time,
 }
 
-/// Serialization key for backup jobs. Jobs in the same lane run one at a time, in id order.
+/// Key by which backup jobs are serialized. Jobs in one store that have the same key (the same volume, the same backup
+/// series, or the same kind of store-wide job) run one at a time, in id order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Lane<'a> {
     Volume(VolumeId),
@@ -45,8 +47,8 @@ enum Lane<'a> {
     Store(JobKind),
 }
 
-/// Returns the store and the lane in which the job `spec` is serialized. `None` for a read-only restore, which must
-/// not wait for a long backup.
+/// Returns the store name and serialization key (`Lane`) of the backup job `order`. Jobs for which both are equal run
+/// one at a time. Returns `None` for a restore that only reads the store, which must not wait for a long backup.
 fn lane(order: &JobSpec) -> Option<(&str, Lane<'_>)> {
     let lane = match order.owner {
         _ if order.restore.as_ref().is_some_and(|it| !it.take_over) => return None,
@@ -57,7 +59,8 @@ fn lane(order: &JobSpec) -> Option<(&str, Lane<'_>)> {
     Some((&order.store, lane))
 }
 
-/// Iterates over the open backup jobs that are not blocked by an earlier job in the same lane.
+/// Iterates over the unfinished backup jobs that no earlier job blocks. Jobs in the same lane (the same store, and the
+/// same volume, backup series or kind of store-wide job) run one at a time, in id order.
 pub(crate) fn first_in_lane(state: &State) -> impl Iterator<Item = (&u64, &Job)> {
     let mut lanes = BTreeSet::new();
     let open = state.backups.open.iter();
@@ -65,7 +68,8 @@ pub(crate) fn first_in_lane(state: &State) -> impl Iterator<Item = (&u64, &Job)>
 }
 
 impl Movers {
-    /// Creates the empty mover table for a server that became the leader at `now`.
+    /// Creates the empty table of movers (processes that execute backup jobs) for a server that became the leader at
+    /// `now`.
     pub(crate) fn new(now: Time) -> Movers {
         Movers {
             all: BTreeMap::new(),
@@ -105,7 +109,8 @@ impl Movers {
         self.all.iter().find(|(_, mover)| mover.jobs.contains_key(&job))
     }
 
-    /// Removes unresponsive movers with their leases, and the leases on finished jobs.
+    /// Forgets the movers (processes that execute backup jobs) that have not reported for `MOVER_LEASE_MS`, which frees
+    /// their jobs for reassignment. Also drops the leases on finished jobs.
     pub(crate) fn expire(&mut self, state: &State, now: Time) {
         self.all.retain(|_, mover| {
             mover.jobs.retain(|id, _| state.backups.open.contains_key(id));
@@ -117,8 +122,9 @@ impl Movers {
         self.all.remove(id);
     }
 
-    /// Records a mover's `report`. The mover keeps each reported job that no other mover has, even if the lease came
-    /// from an earlier leader or has expired.
+    /// Records the `report` in which mover `id` lists its stores and the backup jobs that it is executing. The mover
+    /// keeps the lease on each reported job that no other mover has, even if the lease came from an earlier leader or
+    /// has expired.
     pub(crate) fn record_report(&mut self, state: &State, id: &MoverId, mut report: Mover) -> Result<(), Refusal> {
         self.expire(state, report.last_seen);
         let mut jobs = self.all.remove(id).unwrap_or_default().jobs;
@@ -147,8 +153,9 @@ impl Movers {
         Ok(())
     }
 
-    /// Assigns jobs to the free slots of mover `id`, and returns the ids of all its jobs. Restores come first, then
-    /// manually requested jobs, then the series whose last backup is oldest.
+    /// Assigns queued backup jobs to mover `id`, up to `JOBS_PER_MOVER_MAX`, and returns the ids of all its jobs.
+    /// Restores come first, then manually requested jobs, then scheduled backups of the volumes whose last backup is
+    /// oldest.
     pub(crate) fn assign(
         &mut self,
         state: &State,

@@ -21,7 +21,8 @@ struct Query {
     by: Caller,
     request: CatalogQuery,
     polled_at: Time,
-    /// The mover assigned to the query, and the time at which that mover last polled.
+    /// The mover (a process with access to the backup store) that was assigned this request to list backups, and the
+    /// time at which that mover last polled. `None` if unassigned.
     mover: Option<(MoverId, Time)>,
     response: Option<AnswerQueryRequest>,
 }
@@ -32,8 +33,9 @@ impl Queries {
             .retain(|_, it| now.saturating_since(it.polled_at) < Duration::from_millis(JOB_REQUEST_TTL_MS));
     }
 
-    /// Submits the query `request`, or returns its response if it is pending and has one. A new query gets `new_id`,
-    /// which must be random so that a late response to an earlier leader's query matches nothing.
+    /// Submits `request`, a query for the backups in a store. If the caller `by` has already submitted it and the
+    /// response has arrived, returns that response; otherwise returns `None`, and the caller polls again. A new query
+    /// gets `new_id`, which must be random so that a late response to an earlier leader's query matches nothing.
     pub(crate) fn submit(
         &mut self,
         by: Caller,
@@ -66,8 +68,8 @@ impl Queries {
         Ok(None)
     }
 
-    /// Assigns to `mover` the pending queries for its `stores`, and returns them. Includes queries taken over from an
-    /// unresponsive mover.
+    /// Assigns to `mover` the unanswered requests to list the backups in one of its `stores`, and returns them.
+    /// Includes requests taken over from an unresponsive mover.
     pub(crate) fn assign(&mut self, mover: &MoverId, stores: &BTreeSet<String>, now: Time) -> Vec<CatalogQuery> {
         let is_free = |(other, last_seen): &(MoverId, Time)| {
             other == mover || now.saturating_since(*last_seen) >= Duration::from_millis(MOVER_ATTENTIVE_MS)

@@ -1,5 +1,5 @@
-//! Finds the backup series that need an operator's attention, such as late or failing ones. Each step inspects one
-//! slice of the volumes.
+//! Finds the volumes whose backups need an operator's attention, such as late or failing ones. Each step inspects one
+//! batch of the volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +21,8 @@ pub(crate) struct Finding {
     /// Age of the last backup: 0 if the volume has not changed since, `None` if there is no backup.
     pub(crate) age_ms: Option<u64>,
     pub(crate) problems: Vec<ProblemCode>,
-    /// Unix time from which lateness is measured: when the backup was last known to be current. A volume that was idle
-    /// for a month is thus not late as soon as its guest starts.
+    /// Unix time in milliseconds at which the last backup was last known to match the volume's content. Lateness is
+    /// measured from here, so a volume that was idle for a month does not count as late as soon as its VM starts.
     safe_ms: u64,
 }
 
@@ -36,8 +36,8 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Checks the backups of the next slice of volumes. Returns the volumes checked, and a command to drop any orphaned
-    /// series.
+    /// Checks the next batch of volumes for late or failing backups. Returns the volumes checked, and a command that
+    /// drops the backup records (series) found whose volume or store no longer exists.
     pub(crate) fn step(
         &mut self,
         state: &State,

@@ -27,8 +27,8 @@ impl Observations {
     }
 }
 
-/// Returns updates to log for the devices that have become unresponsive, have returned, or whose wait has grown by
-/// another `ABSENCE_STEP_MS`.
+/// Returns the liveness changes to commit to the Raft log: one for each device that has become unresponsive, has
+/// returned, or whose recorded downtime has grown by another `ABSENCE_STEP_MS`.
 pub(super) fn absence_updates(state: &State, view: &mut Observations, now: Time) -> Vec<DeviceNote> {
     view.waited.retain(|id, _| state.devices().contains_key(id));
     let mut notes = Vec::new();

@@ -1,5 +1,6 @@
-//! Schedules the repair worker tasks that are not repairs: sending a volume's snapshot table to its devices, flattening
-//! a clone, and attaching a volume for a snapshot.
+//! Schedules the tasks other than repairs for which a storage node attaches an unused volume as its repair worker:
+//! sending the volume's list of snapshots to its devices, flattening a clone (copying in its origin's data), and
+//! providing a holder for a snapshot request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,15 +19,17 @@ use crate::state::Refusal;
 
 use crate::state::model::{State, Volume};
 
-/// Highest priority in the queue for repair workers; lower ranks go first. Repairs rank between `URGENT` and `TABLE_SYNC_RANK`,
-/// by their number of reachable replicas.
+/// Highest priority in the queue of volumes that wait for a repair worker; lower ranks go first. Ordinary repairs rank
+/// between `URGENT` and `TABLE_SYNC_RANK`, by their number of reachable replicas.
 const URGENT: usize = 0;
 const TABLE_SYNC_RANK: usize = usize::MAX - 1;
 const FLATTENING: usize = usize::MAX;
-/// Queue rank of balancing moves. The lowest priority, so each node keeps a slot free for a repair.
+/// Priority of balancing moves in the queue of volumes that wait for a repair worker. It is the lowest, at which only
+/// an idle node gets the task, so each node keeps capacity for a repair.
 pub(super) const BALANCING: usize = FLATTENING;
 
-/// Returns the task limit for priority `rank`: a node is assigned such a task only while it has fewer tasks than this.
+/// Returns the per-node limit for repair worker tasks of priority `rank`: a node is assigned such a task only while it
+/// has fewer tasks than this in total.
 pub(super) fn task_limit(rank: usize) -> usize {
     match rank {
         URGENT => URGENT_TASKS_PER_NODE_MAX,
@@ -38,11 +41,13 @@ pub(super) fn task_limit(rank: usize) -> usize {
 /// The leader's in-memory state for repair worker tasks that are not repairs, such as flattening clones.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundTasks {
-    /// Volumes for which a request is waiting until they get a holder, with the time at which each entry expires.
+    /// Volumes that a pending request (such as a snapshot) needs a holder for, so that a repair worker should attach
+    /// them urgently. The value is the time at which the entry expires.
     requested: BTreeMap<VolumeId, Time>,
     /// Volumes whose last repair worker made no progress, with the time at which each backoff ends.
     backoff: BTreeMap<VolumeId, Time>,
-    /// For each clone being flattened: the number of bytes done, and the time at which that number last changed.
+    /// For each clone that is being flattened (filled with its origin's data): the number of bytes done, and the time
+    /// at which that number last changed.
     flattened: BTreeMap<VolumeId, (u64, Time)>,
 }
 
@@ -64,7 +69,8 @@ impl BackgroundTasks {
         self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
     }
 
-    /// Adds to `needy` each of `volumes` that needs a repair worker for a non-repair task, with its priority rank.
+    /// Adds to `needy` each of `volumes` that needs a repair worker for a task other than a repair, such as flattening
+    /// a clone. The value in `needy` is the volume's priority; lower goes first.
     pub(super) fn add_to(
         &mut self,
         needy: &mut BTreeMap<VolumeId, usize>,
@@ -116,11 +122,12 @@ impl BackgroundTasks {
 }
 
 impl Observations {
-    /// Checks that `principal` may attach `volume` as a repair worker, which also gives access to volumes in the trash
-    /// (rule T4).
+    /// Checks that `principal` may attach `volume` as a repair worker. The check matters because a repair worker may
+    /// also access volumes in the trash (rule T4).
     ///
     /// # Errors
-    /// `denied`, unless the principal's node is assigned the task, or its repair worker is renewing the attachment.
+    /// `denied`, unless the leader has assigned the volume's repair to one of the principal's nodes, or the principal
+    /// already holds the volume as a repair worker.
     pub fn check_repair_worker(&self, state: &State, volume: VolumeId, principal: &str) -> Result<(), Refusal> {
         let node = self.tasks.get(&volume).and_then(|task| state.nodes().get(&task.node));
         let holder = state.volumes().get(&volume).and_then(|volume| volume.holder.as_ref());
@@ -134,15 +141,17 @@ impl Observations {
         Err(Refusal::new(Code::Denied, message))
     }
 
-    /// Records that a request is waiting for `volume` to have a live holder, which makes a repair worker for it urgent.
+    /// Records that a pending request, such as a snapshot, needs `volume` to be attached by a live holder. If it has
+    /// none, the leader assigns a repair worker with top priority.
     pub(crate) fn request_holder(&mut self, volume: VolumeId, now: Time) {
         self.background_tasks
             .requested
             .insert(volume, now + Duration::from_millis(HOLDER_WANTED_MS));
     }
 
-    /// Records that a client wants to read a snapshot of `volume`. Requests a holder if needed, because reads wait
-    /// until a holder has notified a replica that it is synced through the snapshot.
+    /// Records that a client wants to read a snapshot of `volume`. If the volume's devices do not yet have its latest
+    /// list of snapshots, requests a holder to send it, because a replica serves a snapshot only after a holder has
+    /// confirmed that the replica has all of its data.
     pub fn record_reader(&mut self, state: &State, volume: VolumeId, now: Time) {
         if state
             .volumes()
@@ -153,15 +162,16 @@ impl Observations {
         }
     }
 
-    /// Records the number of bytes that the holder of the clone `volume` reports as flattened.
+    /// Records the progress that the holder of the clone `volume` reports for flattening (copying the origin's data
+    /// into the clone): `bytes` is the number of bytes done.
     pub fn record_flatten_progress(&mut self, volume: VolumeId, bytes: u64, now: Time) {
         if self.flattened_bytes(volume) != bytes {
             self.background_tasks.flattened.insert(volume, (bytes, now));
         }
     }
 
-    /// Returns the number of flattened bytes of the clone `volume`, as last reported to this leader, or 0 if none were
-    /// reported.
+    /// Returns the progress in bytes of flattening the clone `volume` (copying its origin's data into it), as last
+    /// reported to this leader. Returns 0 if none was reported.
     pub fn flattened_bytes(&self, volume: VolumeId) -> u64 {
         self.background_tasks
             .flattened

@@ -24,14 +24,16 @@ pub(super) struct Backlog {
     unsettled: SweepCursor<VolumeId>,
     damaged: SweepCursor<VolumeId>,
     pub(super) paused: SweepCursor<VolumeId>,
-    /// Groups that the leader can repair, ordered by their number of reachable replicas.
+    /// The most urgent groups that the leader can repair, as pairs of the number of reachable replicas and the group.
+    /// The next healing round inspects them if there are too many unhealthy groups to inspect all.
     urgent: BTreeSet<(usize, GroupId)>,
-    /// Volumes that need a repair worker but found no free node, in priority order.
+    /// Volumes that need a repair worker but for which no node had spare capacity, in priority order.
     pub(super) waiting: Vec<VolumeId>,
-    /// The health survey in progress: the volume at which it resumes, the number of spare searches it has left, and its
-    /// results so far.
+    /// The incremental scan of unhealthy volumes that is in progress, if any: the volume at which it resumes, the
+    /// number of searches for a spare device that it may still make, and its results so far.
     open: Option<(VolumeId, usize, Survey)>,
-    /// Result of the last completed health survey.
+    /// Result of the last completed incremental scan of unhealthy volumes. `None` if none has completed, or if few
+    /// enough volumes are unhealthy to inspect in one pass.
     pub(super) survey: Option<Survey>,
 }
 
@@ -67,8 +69,8 @@ impl AvailabilityMap {
         merged(lists)
     }
 
-    /// Iterates, starting at `from`, over the volumes that may be unhealthy or under repair. A health survey can skip
-    /// all other volumes.
+    /// Iterates, in id order starting at `from`, over the volumes that may be unhealthy or under repair. All other
+    /// volumes are known to be healthy and need no inspection.
     pub(super) fn suspects<'a>(
         &'a self,
         state: &'a State,
@@ -94,7 +96,9 @@ impl AvailabilityMap {
 }
 
 impl Observations {
-    /// Selects the groups that this healing round inspects.
+    /// Selects the groups that this round of the leader's once-a-second healing inspects: all that may need healing or,
+    /// above `TROUBLED_MAX`, the most urgent ones, those with a rebuild or move in progress, and the next batch of the
+    /// rest.
     pub(super) fn next_groups(&mut self, state: &State, standings: &AvailabilityMap, now: Time) -> BTreeSet<GroupId> {
         let mut groups = BTreeSet::from_iter(
             standings
@@ -122,7 +126,8 @@ impl Observations {
         }
     }
 
-    /// Selects the volumes that this healing round inspects, in addition to the volumes of the selected groups.
+    /// Selects the volumes that this round of the leader's once-a-second healing checks for the need of a repair
+    /// worker, in addition to the volumes whose groups `next_groups` has selected.
     pub(super) fn next_volumes(&mut self, state: &State, now: Time) -> BTreeSet<VolumeId> {
         let mut volumes = BTreeSet::from_iter(self.next_unconfirmed(state, now));
         volumes.extend(self.backlog.unsettled.next_of(&state.watchlist().unsettled));
@@ -138,8 +143,8 @@ impl Observations {
         volumes
     }
 
-    /// Advances the incremental health survey by up to `SURVEY_VOLUMES_MAX` volumes. Returns false if so few volumes
-    /// are unhealthy that no incremental survey is needed.
+    /// Advances the incremental scan that computes the cluster's health totals by up to `SURVEY_VOLUMES_MAX` volumes.
+    /// Returns false if so few volumes are unhealthy that they can be inspected in one pass instead.
     pub fn advance_survey(
         &mut self,
         state: &State,

@@ -19,7 +19,8 @@ pub struct GroupCondition {
     pub index: GroupIndex,
     /// Number of replicas that the group should have.
     pub desired: usize,
-    /// Number of in-sync members that lack no blocks and do not refuse to be compared.
+    /// Number of the group's in-sync members that lack no blocks, excluding any whose device rejects the holder's
+    /// requests to compare replicas.
     pub in_sync: usize,
     /// Number of the members counted in `in_sync` that are reachable, as far as the leader knows.
     pub reachable: usize,
@@ -31,9 +32,11 @@ pub struct GroupCondition {
     pub stale: usize,
     /// Whether fewer members are reachable than the write quorum requires.
     pub below_quorum: bool,
-    /// The group's phase as last reported by its coordinator, or `None` if there is no report.
+    /// The group's phase (such as sealing or serving I/O) as last reported by the volume's holder, or `None` if there
+    /// is no report.
     pub phase: Option<GroupPhase>,
-    /// Progress of the holder's comparison of the replicas, in percent. `None` if no comparison is pending.
+    /// Progress, in percent, of the comparison with which the volume's holder finds blocks that differ between the
+    /// group's replicas. `None` if no comparison is pending.
     pub compared_percent: Option<u8>,
 }
 
@@ -48,7 +51,8 @@ impl GroupCondition {
         self.reachable == 1 && 1 + self.in_maintenance < self.desired
     }
 
-    /// Whether the group is fully healthy: all replicas are reachable and compared, and no member is joining or stale.
+    /// Whether the group is fully healthy: all replicas are in sync and reachable, no comparison of their contents is
+    /// pending, and no member is joining or stale.
     pub fn is_healthy(&self) -> bool {
         !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
     }
@@ -61,7 +65,8 @@ pub enum RepairState {
     AwaitingReturn,
     /// No device is available to take the replica.
     NoSpare,
-    /// The repair is waiting for a holder, for its turn in the queue, or for an unresponsive device.
+    /// The repair cannot proceed yet: it is waiting for a client or repair worker to attach the volume, for its turn in
+    /// the queue, or for an unresponsive device.
     Waiting,
     /// The replicas are being compared, and differing blocks are copied as they are found.
     Comparing,
@@ -80,7 +85,8 @@ pub struct Repair {
     pub state: RepairState,
     /// Whether this is a rebuild on a spare device that replaces a lost one.
     pub rebuild: bool,
-    /// Whether the replica is being moved here from a healthy device.
+    /// Whether `device` is receiving the replica as the target of a move from a healthy device, rather than because of
+    /// a failure.
     pub moving: bool,
     /// Number of blocks copied so far.
     pub copied_blocks: u64,
@@ -129,8 +135,8 @@ pub struct Survey {
     /// The unhealthy volumes, those with the fewest replicas first. Truncated if there are too many to inspect in one
     /// pass.
     pub unhealthy: Vec<VolumeCondition>,
-    /// Whether the totals are too low, because there are too many unhealthy volumes for one pass and the first
-    /// incremental survey has not finished.
+    /// Whether `totals` undercounts, because there are too many unhealthy volumes to inspect in one pass and the first
+    /// incremental scan of them has not finished.
     pub is_partial: bool,
 }
 
@@ -166,8 +172,9 @@ impl<'a> HealthEvaluator<'a> {
         (survey.totals, survey.unhealthy)
     }
 
-    /// Like `survey`, but calls `complete` to amend each volume's condition before it is counted. With too many
-    /// unhealthy volumes for one pass, returns the last result of [`Observations::advance_survey`].
+    /// Returns the cluster-wide health totals and the unhealthy volumes, calling `complete` to amend each volume's
+    /// condition before it is counted. If there are too many unhealthy volumes for one pass, returns the last result of
+    /// the incremental scan in [`Observations::advance_survey`].
     pub fn survey_with(&mut self, complete: impl Fn(&Observations, &mut VolumeCondition)) -> Survey {
         let state = self.state;
         let mut survey = Survey::default();
@@ -334,8 +341,8 @@ impl<'a> HealthEvaluator<'a> {
         }
     }
 
-    /// Whether a spare device could replace `lost` in group `id`. Always true once the budget `spare_searches` is used
-    /// up.
+    /// Whether a spare device is available to replace the device `lost` in group `id`. To bound CPU time, returns true
+    /// without searching once the `spare_searches` budget is used up.
     pub fn has_spare(&mut self, id: GroupId, lost: &DeviceId) -> bool {
         // The replica is then reported as waiting for a spare, which is also true.
         let Some(left) = self.spare_searches.checked_sub(1) else {

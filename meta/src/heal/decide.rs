@@ -75,12 +75,13 @@ pub(crate) enum Availability {
 /// Availability of every device at one point in time, as input to a healing round.
 pub(crate) struct AvailabilityMap {
     pub(super) unhealthy: BTreeMap<DeviceId, Availability>,
-    /// The groups that this healing round inspects.
+    /// The groups that the current round of the leader's once-a-second healing inspects.
     visited: BTreeSet<GroupId>,
-    /// Replicas that cannot be compared with the others, even though their device may be healthy. Their group serves no
-    /// I/O.
+    /// In-sync replicas that keep rejecting the holder's requests to compare their contents with the other replicas,
+    /// even though their device may be healthy. Their group serves no I/O until that comparison is done.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
-    /// Replicas on returned devices that may have good copies of blocks that their group has lost.
+    /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
+    /// on the group's current members, so they are kept even on a draining or full device.
     may_repair: BTreeSet<(GroupId, DeviceId)>,
 }
 
@@ -145,8 +146,8 @@ impl AvailabilityMap {
     }
 }
 
-/// Runs one healing round and returns the commands that the leader should propose, in order. Records in `observations` which
-/// nodes are assigned to repair which volumes.
+/// Runs one round of the leader's once-a-second healing and returns the commands that the leader should propose, in
+/// order. Records in `view` which nodes are assigned to repair which volumes.
 pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &HealSettings) -> Vec<Command> {
     view.timeout = settings.timeout();
     view.follow(state, now);
@@ -180,7 +181,7 @@ pub(super) enum MembershipChange {
 }
 
 /// Returns the next membership change that the group needs, if any. Changes are made one at a time, because each raises
-/// the epoch.
+/// the group's epoch, which invalidates any other change based on the old epoch.
 fn needed_change(
     state: &State,
     id: GroupId,
@@ -231,11 +232,12 @@ fn is_full(state: &State, standings: &AvailabilityMap, device: &DeviceId) -> boo
     standings.is_up(device) && state.devices()[device].fullness() == Fullness::Full
 }
 
-/// Returns a lost in-sync member that cannot be ejected although the group has its full number of replicas. That
-/// happens in volumes whose write quorum is all replicas, where writes are blocked until another device replaces the
-/// lost one.
+/// Returns a lost in-sync member of a group that has its full number of replicas but may not shrink its in-sync set.
+/// That happens in volumes whose write quorum is all replicas: the holder cannot eject the member, so writes are
+/// blocked until another device replaces it.
 ///
-/// A replica that refuses to be compared counts as lost if all other replicas are healthy.
+/// A replica that keeps rejecting the holder's requests to compare replicas counts as lost if all other replicas are
+/// up.
 pub(super) fn unejectable_lost_member(
     id: GroupId,
     volume: &Volume,
@@ -255,7 +257,8 @@ pub(super) fn unejectable_lost_member(
     lost.copied().or_else(refusing)
 }
 
-/// Whether `device` is only the target of a move, and the group has enough members without it.
+/// Whether `device` is in the group only as the target of a replica move, so that the group keeps enough members if the
+/// move is cancelled and `device` removed.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
     is_target && group.in_sync.len() + group.joining.len() + group.stale.len() > usize::from(volume.replicas)
@@ -415,7 +418,8 @@ pub(super) fn loss_reason(
     }
 }
 
-/// Whether a holder's coordinator could improve the group now, by filling or ejecting a member.
+/// Whether a client that attached the volume could improve the group now, by copying data to a member that lacks it, or
+/// by ejecting a lost or surplus member.
 fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> bool {
     let fill = group.joining.iter().chain(&group.stale);
     let replicas = usize::from(volume.replicas);
@@ -453,8 +457,8 @@ pub(super) fn urgency(
         .filter(|_| needed_change(state, id, volume, group, standings).is_some() || needs_worker())
 }
 
-/// Assigns nodes as repair workers to volumes that need one and that no live guest holds. Volumes with the fewest
-/// replicas come first.
+/// Assigns storage nodes as repair workers, which attach a volume in order to repair it, to the volumes that need one
+/// and that no live guest holds. Volumes with the fewest replicas come first.
 fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, now: Time) {
     let volumes = view.next_volumes(state, now);
     let mut needy = volumes_needing_worker(state, view, standings, &volumes, now);
@@ -522,21 +526,23 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
     view.tasks_by_node = view.tasks.iter().map(|(id, task)| (task.node, *id)).collect();
 }
 
-/// Returns the number of reachable in-sync members of `group`, or `None` if they are too few for a coordinator to serve
-/// it.
+/// Returns the number of reachable in-sync members of `group`, or `None` if they are fewer than the quorum that a new
+/// holder must seal (fence against earlier holders) before it can serve or repair the group.
 ///
-/// A client that is serving a group leaves too few members for any other client. So no repair worker is assigned to a
-/// volume whose groups are all served by a client, however long that client is cut off from meta.
+/// That quorum overlaps every write quorum. So if a client is cut off from meta together with the members that it
+/// writes to, the remaining members are too few, and no repair worker is assigned to its volume, however long the
+/// partition lasts.
 ///
-/// Groups with too few members do not count towards the limits on healing. Otherwise: 1. Many groups permanently lose
-/// all replicas but one. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No
-/// other group gets a spare any more.
+/// Groups for which this returns `None` do not count towards the limits on concurrent rebuilds. Otherwise: 1. Many
+/// groups permanently lose all replicas but one. 2. They have the fewest replicas, so they get all the spares, which
+/// can never be filled. 3. No other group gets a spare any more.
 pub(super) fn reachable_replicas(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> Option<usize> {
     let copies = group.in_sync.iter().filter(|device| standings.is_up(device)).count();
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// Returns the volumes of this round for which a repair worker has work, each with its priority rank from [`repair_rank`].
+/// Returns the volumes for which a repair worker has work, among `volumes` and the volumes of the groups that this
+/// healing round inspects. Each comes with its priority from [`repair_rank`]; lower is more urgent.
 fn volumes_needing_worker(
     state: &State,
     view: &Observations,
@@ -582,7 +588,8 @@ fn repair_rank(
 }
 
 /// Whether a repair worker may attach `volume`: it has no holder, or its holder counts as dead, or its holder is a
-/// repair worker known to this leader. A new leader soon learns of workers assigned by an earlier one.
+/// repair worker known to this leader. A new leader learns of workers that an earlier leader assigned from their
+/// reports.
 fn may_be_repaired(state: &State, view: &Observations, volume: VolumeId, now: Time) -> bool {
     let Some(holder) = &state.volumes()[&volume].holder else {
         return !state.volumes()[&volume].unclaimed || view.displaceable(volume, state, now).is_some();
@@ -620,12 +627,14 @@ fn end_tasks(view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Ti
         .retain(|volume, task| needy.contains_key(volume) && alive.contains(&task.node));
 }
 
-/// Reissues repair tasks that their repair worker considers done.
+/// Reissues the repair tasks that are still needed but that their repair worker considers done.
 ///
 /// A repair worker runs each task once, and identifies it by the volume's latest generation at the time of assignment.
-/// The worker's own grant is the next generation. Two cases leave a task that no worker runs:
-/// - A later grant exists, and the volume is free. 1. A guest attaches the volume, so the worker ends its task. 2. The
-///   guest releases the volume, or a forced rollback takes it from the guest, before this function runs again.
+/// Attaching the volume gives the worker the next generation. Updating the task's generation therefore makes it a new
+/// task. Two cases need that:
+/// - The volume is detached, and its generation is beyond the worker's. 1. A guest attaches the volume, so the worker
+///   ends its task. 2. The guest releases the volume, or a forced rollback takes it from the guest, before this
+///   function runs again.
 /// - The worker has released the volume, but work remains that it did not know about, such as a replica move that was
 ///   decided a moment ago.
 fn renew_tasks(state: &State, view: &mut Observations, now: Time) {

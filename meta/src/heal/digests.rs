@@ -20,21 +20,26 @@ use crate::state::watchlist::Client;
 pub(super) struct HealthySummary {
     epochs: Vec<Epoch>,
     revision: Revision,
-    /// The reporting client and the report's hash, while that hash is included in the client's digest.
+    /// The reporting client and the hash of its report for this volume. `Some` only while that hash is included in the
+    /// client's digest, the sum of hashes that the client sends instead of a report for each healthy volume.
     mark: Option<(Client, u64)>,
 }
 
-/// The leader's digest for one client: the sum of the hashes (marks) of its healthy volumes' reports.
+/// The leader's copy of one client's digest: the sum of the hashes (marks) of the last reports for the client's healthy
+/// volumes. While the client sends a matching digest, it need not report those volumes individually.
 #[derive(Debug, Default)]
 pub(super) struct ClientDigest {
     marks: u64,
     count: usize,
-    /// Time at which the client last sent a matching digest.
+    /// Time at which the client last sent a digest (a checksum over its healthy volumes' reports) that matched the
+    /// leader's. `None` if it never has.
     confirmed: Option<Time>,
 }
 
 impl HealthySummary {
-    /// Whether the holder of volume `id` is up to date, so that the leader has no update to send it.
+    /// Whether the holder of volume `id` is a guest's client that has reported the current epoch of every group and the
+    /// current revision of the volume's metadata, and no member's key is being rotated. The leader then has no update
+    /// to send it.
     fn is_current(&self, id: VolumeId, state: &State) -> bool {
         let volume = state.volumes().get(&id);
         volume.is_some_and(|it| it.is_held_for_guest() && !it.unclaimed && it.revision <= self.revision)
@@ -47,8 +52,9 @@ impl HealthySummary {
 }
 
 impl Observations {
-    /// Records a holder's `report` together with its hash `mark` and the `revision` of the holder's volume descriptor.
-    /// If the volume is healthy and the holder is up to date, adds `mark` to the client's digest.
+    /// Records a holder's `report` of volume `id`, with the report's hash `mark` and the `revision` of the volume's
+    /// metadata that the holder knows. If the volume is healthy and the holder is up to date, adds `mark` to the
+    /// client's digest, the sum of hashes that the client can then send instead of repeating the report.
     pub fn record_marked_report(
         &mut self,
         id: VolumeId,
@@ -76,8 +82,9 @@ impl Observations {
         }
     }
 
-    /// Records a client's `digest` of its healthy volumes, and returns the leader's own digest for that client (0 if it
-    /// has none).
+    /// Handles the `digest` (a sum of report hashes) that a client sends instead of reporting each healthy volume. If
+    /// it matches the leader's own sum for that client, those volumes count as reported at `now`. Returns the leader's
+    /// sum, or 0 if it has none.
     pub fn handle_digest(&mut self, principal: &str, client: ClientId, digest: u64, now: Time) -> u64 {
         let Some(sum) = self.sums.get_mut(&(client, principal.to_string())) else {
             return 0;
@@ -88,22 +95,23 @@ impl Observations {
         sum.marks
     }
 
-    /// Returns the time at which the holder of volume `id` last reported it, individually or through a matching digest.
+    /// Returns the time at which the holder of volume `id` last reported it, either individually or through a matching
+    /// digest (one checksum that stands for the reports of all the client's healthy volumes).
     pub(super) fn reported_at(&self, id: VolumeId) -> Option<Time> {
         let known = self.attachments.get(&id)?;
         let mark = known.healthy.as_ref().and_then(|healthy| healthy.mark.as_ref());
         Some(known.last_seen).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
     }
 
-    /// Returns the epoch at which the last report showed group `id` as healthy. `None` unless that report is stored as
-    /// a `HealthySummary` summary.
+    /// Returns the epoch at which the holder's last report showed group `id` as healthy. `None` unless that report
+    /// showed the whole volume as healthy, and so was stored as a `HealthySummary`.
     pub(super) fn healthy_in(&self, id: GroupId) -> Option<Epoch> {
         let healthy = self.attachments.get(&id.volume)?.healthy.as_ref()?;
         healthy.epochs.get(usize::from(id.index.0)).copied()
     }
 
-    /// Removes volume `id` from its client's digest, so that the digests differ and the client reports the volume
-    /// again.
+    /// Subtracts the report hash of volume `id` from the leader's copy of its client's digest (the sum of such hashes).
+    /// The client's own digest then no longer matches, so it reports the volume individually and gets any updates.
     pub(super) fn unmark(&mut self, id: VolumeId) {
         let Some(known) = self.attachments.get_mut(&id) else {
             return;
@@ -119,8 +127,9 @@ impl Observations {
         }
     }
 
-    /// Removes volume `id` from its client's digest if the holder is now out of date. Called when the volume or one of
-    /// its groups changes.
+    /// Makes the holder of volume `id` report it individually again if the holder's configuration is now out of date,
+    /// by removing the volume from the digest that stands for the client's healthy volumes. Called when the volume or
+    /// one of its groups changes.
     pub(super) fn recheck_mark(&mut self, id: VolumeId, state: &State) {
         let healthy = self.attachments.get(&id).and_then(|known| known.healthy.as_ref());
         if healthy.is_some_and(|healthy| !healthy.is_current(id, state)) {
@@ -128,8 +137,8 @@ impl Observations {
         }
     }
 
-    /// Self-check: panics unless every report in a digest is up to date and the digests equal the sum of the report
-    /// hashes.
+    /// Self-check of the digests that clients send instead of individual reports of healthy volumes. Panics if a digest
+    /// covers a volume whose holder is out of date, or if the digests do not add up to the sum of the report hashes.
     pub(super) fn check_marks(&self, state: &State) {
         let mut total = 0u64;
         for (id, healthy) in self
@@ -151,8 +160,8 @@ impl Observations {
         );
     }
 
-    /// Returns the next batch of volumes whose client has no recently confirmed digest covering all its volumes. Their
-    /// guests may be dead.
+    /// Returns the next batch of attached volumes to check for a dead guest. Skips clients that have recently shown
+    /// that they are alive by sending a matching digest (a checksum of their reports) that covers all their volumes.
     pub(super) fn next_unconfirmed(&mut self, state: &State, now: Time) -> Vec<VolumeId> {
         let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
         let earliest_death = Duration::from_millis(COMMAND_SILENCE_MS.min(state.settings().dead_after_ms));

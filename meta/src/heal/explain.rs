@@ -18,7 +18,8 @@ use crate::state::model::State;
 use crate::state::placement::{Obstacle, Obstacles, SpareSelector};
 use crate::state::space::Fullness;
 
-/// Explanation for one replica that is unhealthy or misplaced.
+/// One entry in the output of `cairn explain heal`: why a replica is still unhealthy, or is still on a device that it
+/// should leave.
 #[derive(Debug)]
 pub(crate) struct Explanation {
     pub(crate) group: GroupId,
@@ -58,7 +59,8 @@ enum ReplicaProblem {
     Repair(Repair),
     Drained,
     Misplaced,
-    /// The holder is still comparing the group's replicas. The value is the progress in percent.
+    /// The volume's holder is still comparing the contents of the group's replicas to find differences. The value is
+    /// the progress in percent.
     Uncompared(u8),
     Damaged,
 }
@@ -70,7 +72,8 @@ struct Explainer<'a> {
     now: Time,
     spares: SpareSelector<'a>,
     queue: ChangeQueue<'a>,
-    /// Number of candidate devices evaluated so far. Bounded by `EXPLAIN_LOOKS_MAX`.
+    /// Number of devices evaluated so far as possible targets for the replicas being explained. Explaining stops at
+    /// `EXPLAIN_LOOKS_MAX`, to bound CPU time.
     candidates_checked: usize,
 }
 
@@ -240,8 +243,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// Explains the replica's position in the healing queue. Returns `None` unless healing wants to remove `device`
-    /// from group `id`.
+    /// Explains the replica of group `id` on `device` by its position in the queue of pending membership changes.
+    /// Returns `None` unless the group's pending change is to replace or remove `device`.
     fn explain_queued(&mut self, id: GroupId, device: DeviceId) -> Option<Diagnosis> {
         let place = self.queue.pending.iter().position(|(_, group, ..)| *group == id)?;
         let (.., group, want) = &self.queue.pending[place];
@@ -279,8 +282,9 @@ impl Explainer<'_> {
         }
     }
 
-    /// Explains a replica that needs another device. Uses `turn` as the explanation if a suitable device exists, and
-    /// otherwise lists the obstacles.
+    /// Explains why the replica of group `id` has not left `device` yet; `cause` says why it should. Returns the
+    /// diagnosis `turn` (waiting in a queue) if a suitable target device exists, and otherwise lists the reasons why no
+    /// device qualifies.
     fn explain_search(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
         self.candidates_checked += self.state.devices().len();
         let vacancy = self.spares.vacancy(id, device);
@@ -298,8 +302,9 @@ impl Explainer<'_> {
         }
     }
 
-    /// Suggests how the operator can provide a device for a replica of group `id`. Uses the last obstacle in
-    /// `examples`, whose device is closest to being eligible.
+    /// Suggests how the operator can provide a device for a replica of group `id`. `examples` maps each reason for
+    /// rejecting a device to one device so rejected. The advice addresses the last entry, whose device came closest to
+    /// being eligible.
     fn suggest_remedy(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
         let state = self.state;
         let medium = state.medium_of(id.volume);

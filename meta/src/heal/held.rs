@@ -1,10 +1,10 @@
-//! The leader's copy of each node's list of attachments with a live client connection (rule H1). `cairn_api::held` is
-//! the sending side.
+//! The leader's copy of each node's list of volume attachments whose client has a live connection to that node (rule
+//! H1). Heartbeats carry only the changes and a digest of the whole list. `cairn_api::held` is the sending side.
 //!
-//! An attachment's absence from a copy proves nothing unless the node's digests confirm the copy. *Why:* 1. A guest is
-//! cut off from meta, and keeps writing. 2. A new leader has empty copies. It receives heartbeats that say "no change",
-//! and its responses are lost. 3. After a minute it has heartbeats for all members, and none has listed the guest. 4.
-//! The guest is fenced.
+//! An attachment's absence from a copy proves nothing unless the node's digests confirm the copy. Otherwise: 1. A guest
+//! is cut off from meta, and keeps writing. 2. A new leader has empty copies. It receives heartbeats that say "no
+//! change", and its responses are lost. 3. After a minute it has heartbeats for all members, and none has listed the
+//! guest. 4. The live guest is taken for dead and fenced.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ pub(super) struct HeldList {
     held: Vec<Holder>,
     digest: u64,
     last_seen: Time,
-    /// Time at which a heartbeat's digest last differed from the digest of this copy.
+    /// Time at which the digest in one of the node's heartbeats last differed from the digest of this list, which
+    /// showed that the leader's copy was out of date. `None` if that has not happened.
     mismatch_at: Option<Time>,
 }
 
@@ -67,8 +68,8 @@ fn sorted(reported: &[HeldVolume]) -> Vec<Holder> {
 }
 
 impl Observations {
-    /// Applies a heartbeat's `changes` to the leader's copy of the node's live attachments. Returns the digest of that
-    /// copy for the response.
+    /// Applies a heartbeat's `changes` to the leader's copy of the list of attachments whose client is connected to
+    /// `node`. Returns the digest of that copy, from which the node can tell whether it must send its full list.
     pub fn record_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
         let list = self.held.entry(node).or_default();
         if list.digest != changes.digest && [0, list.digest].contains(&changes.base) {
@@ -89,8 +90,8 @@ impl Observations {
         list.digest
     }
 
-    /// Whether a digest from `node` failed to match within the last `within_ms`, so that the node may have had an
-    /// attachment unknown to this leader.
+    /// Whether, within the last `within_ms`, a heartbeat's digest showed that the leader's copy of the list of clients
+    /// connected to `node` was out of date. If so, a client unknown to this leader may have been connected.
     pub(super) fn has_recent_mismatch(&self, node: NodeId, within_ms: u64, now: Time) -> bool {
         let doubted = self.held.get(&node).and_then(|list| list.mismatch_at);
         doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(within_ms))

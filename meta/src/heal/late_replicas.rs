@@ -34,11 +34,13 @@ impl Observations {
         has_config && self.late.get(&(id, *device)) == Some(&false)
     }
 
-    /// Whether a write quorum is known to have the group's current configuration. Until then no replica may be dropped:
-    /// 1. Version `v` is on a and c. The move from c to d is committed, and the holder dies before it notifies the
-    ///    members.
-    /// 2. c drops its replica. All metadata is lost, and the recovery finds {a, b, c}.
-    /// 3. The next holder reaches b and the empty c: `v` is lost.
+    /// Whether a write quorum of members is known to have the current configuration of group `id`. Until then a former
+    /// member must not drop its replica, because this could happen:
+    /// 1. A write `v` is on devices a and c. The move from c to d is committed, and the holder dies before it notifies
+    ///    the members.
+    /// 2. c drops its replica. All metadata is lost, and its recovery from the devices finds the old configuration {a,
+    ///    b, c}.
+    /// 3. The next holder reaches only b and the empty c, so `v` is lost.
     fn quorum_has_config(&self, state: &State, id: GroupId) -> bool {
         let volume = &state.volumes()[&id.volume];
         let group = &state.groups()[&id];
@@ -76,13 +78,14 @@ impl Observations {
         damaged.any(|node| Some(*node) != own) || is_cut_short
     }
 
-    /// Whether `device` may have blocks that group `id` has lost, and has not yet been compared with the members.
+    /// Whether `device` has an old replica of group `id` that may contain good copies of blocks damaged on the current
+    /// members, and has not yet been compared with them.
     pub(super) fn may_repair(&self, id: GroupId, device: &DeviceId) -> bool {
         self.late.get(&(id, *device)) == Some(&true)
     }
 
-    /// Iterates over the devices of replicas that belong to no group any more, but are kept because they may have lost
-    /// blocks. Yields one item per replica.
+    /// Iterates over the devices whose replica is no longer a member of its group, but is kept because it may have good
+    /// copies of blocks that the group has lost. Yields one item per replica.
     pub fn kept_for_lost_blocks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a DeviceId> {
         let is_named = |id, device| {
             state
@@ -94,10 +97,12 @@ impl Observations {
         kept.filter_map(move |((id, device), _)| (!is_named(id, device)).then_some(device))
     }
 
-    /// Stops tracking late replicas of groups that have lost no blocks.
+    /// Updates the record of late replicas: old replicas on replaced devices, kept in case they have blocks that their
+    /// group has lost. Forgets those whose group has no damage.
     ///
-    /// Marks in-sync devices as already compared, even if they are replaced later. Otherwise two devices would replace
-    /// each other forever when a block is permanently lost.
+    /// In the remaining groups, marks the in-sync devices as already compared, so that they are not brought back if
+    /// they are replaced later. Otherwise two devices would replace each other forever when a block is permanently
+    /// lost.
     pub(super) fn follow_late(&mut self, state: &State, now: Time) {
         let mut late = std::mem::take(&mut self.late);
         late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));

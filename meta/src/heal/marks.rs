@@ -1,11 +1,12 @@
 //! Verifies with the devices two claims for which the leader must not trust a holder: that a snapshot is frozen (rule
-//! T2), and that a joining member has all snapshots (rule T3). Queries and responses travel with heartbeats. Only the
-//! confirmation of a snapshot is durable.
+//! T2), and that a joining member has all snapshots (rule T3). A snapshot's cut is the last write version that it
+//! includes. A replica is frozen up to a cut if it has all data up to that version and accepts no changes to it.
+//! Queries and responses travel with heartbeats. Only the confirmation of a snapshot is durable.
 //!
 //! Admitting a joining member takes three steps:
 //! 1. The members and the joiner report the cut up to which they are frozen.
 //! 2. Each scans its index to compute a digest of the versions between the joiner's cut and the members' highest cut.
-//! 3. If the joiner's digest matches that of a frozen member, the joiner freezes these views and reports that.
+//! 3. If the joiner's digest matches that of a frozen member, the joiner freezes these snapshots and reports that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,16 +28,19 @@ use crate::state::{Refusal, State};
 
 const WANTED: Duration = Duration::from_millis(MARK_WANTED_MS);
 
-/// The leader's pending queries to devices about frozen snapshots. Has a few entries for each replica of a group that
-/// awaits a snapshot confirmation or an admission.
+/// The leader's pending queries that ask devices which snapshots they have frozen (stored completely and made
+/// immutable). Has a few entries for each replica of a group in which a snapshot awaits confirmation or a joining
+/// member awaits admission to the in-sync set.
 #[derive(Debug, Default)]
 pub(super) struct MarkQueries {
     queries: BTreeMap<Key, MarkQuery>,
     admissions: BTreeMap<GroupId, BTreeMap<DeviceId, Admission>>,
     sweep_at: Time,
-    /// Volumes whose devices are being queried about unconfirmed snapshots, with the deadline for each.
+    /// Volumes whose devices are being asked to confirm that they have stored a new snapshot completely and made it
+    /// immutable, with the time at which to stop asking.
     confirming: BTreeMap<VolumeId, Time>,
-    /// Volume id at which the scan for more unconfirmed snapshots resumes.
+    /// Volume id at which the round-robin scan for volumes with snapshots that their devices have not yet confirmed
+    /// resumes.
     confirming_from: VolumeId,
 }
 
@@ -46,9 +50,11 @@ type Key = (DeviceId, GroupId, Option<DigestRange>);
 struct MarkQuery {
     needed_at: Time,
     sent_at: Time,
-    /// Time at which a caller began to wait for the query, or its response last changed.
+    /// Time at which a caller began to wait for this query to a device, or at which the device's response last changed.
+    /// Used to detect that the query is making no progress.
     progress_at: Time,
-    /// Whether a caller is waiting for the response, in which case the node is told to send heartbeats faster.
+    /// Whether a caller is waiting for the device's response to this query. If so, the device's node is told to send
+    /// its heartbeats, which carry the response, more often.
     is_awaited: bool,
     expected: Option<Digest>,
     response: Option<Mark>,
@@ -58,10 +64,12 @@ struct MarkQuery {
 struct Admission {
     since: Time,
     needed_at: Time,
-    /// Version range over which the replicas compute digests. Stays fixed while new snapshots are taken, which could
-    /// otherwise outrun every scan.
+    /// Range of write versions over which the joining replica and the members each compute a digest of their blocks, to
+    /// verify the joiner's snapshots. Stays fixed while new snapshots are taken, because otherwise the computation
+    /// might never finish.
     walk: Option<DigestRange>,
-    /// Whether a warning about differing digests has already been logged.
+    /// Whether the warning that the joining replica's snapshot digest differs from the members' has already been
+    /// logged.
     is_logged: bool,
 }
 
@@ -91,7 +99,8 @@ impl MarkQueries {
     }
 }
 
-/// Returns, for each in-sync replica of `volume`, the key of the query for the cut up to which it is frozen.
+/// Returns one query key for each in-sync replica of `volume`. Each identifies the query that asks the replica for the
+/// newest snapshot that it has frozen (stored completely and made immutable).
 fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
     state.groups_of(volume).flat_map(move |(index, group)| {
         group
@@ -102,8 +111,8 @@ fn members_of(state: &State, volume: VolumeId) -> impl Iterator<Item = Key> {
 }
 
 impl Observations {
-    /// Returns the highest snapshot cut up to which a write quorum of every group of volume `id` has reported being
-    /// frozen (rule T2).
+    /// Returns the cut (the last write version included) of the newest snapshot of volume `id` that a write quorum of
+    /// every group has reported as frozen, that is, stored completely and immutable (rule T2).
     pub fn frozen_cut(&self, state: &State, id: VolumeId) -> Version {
         let volume = &state.volumes()[&id];
         let quorum = if self.planted.is(Planted::ConfirmedByOne) {
@@ -130,7 +139,8 @@ impl Observations {
         volume.history.table.cut_up_to(cuts.min().unwrap_or_default())
     }
 
-    /// Records that a caller is waiting for the devices to confirm a snapshot of volume `id`, and starts querying them.
+    /// Records that a caller is waiting for the devices of volume `id` to confirm that they have stored a snapshot
+    /// completely and made it immutable, and starts querying them.
     pub fn request_frozen(&mut self, state: &State, id: VolumeId, now: Time) {
         for key in members_of(state, id) {
             self.marks.query(key, now);
@@ -141,8 +151,8 @@ impl Observations {
         self.record_reader(state, id, now);
     }
 
-    /// Queries the devices about unconfirmed snapshots, a few volumes at a time. Returns a command that records new
-    /// confirmations, if there are any.
+    /// Asks devices, a few volumes at a time, to confirm that they have stored new snapshots completely and made them
+    /// immutable. Returns a command that records new confirmations, if there are any.
     pub fn confirm_snapshots(&mut self, state: &State, now: Time) -> Option<ConfirmSnapshots> {
         let due = &state.watchlist().unconfirmed;
         let marks = &mut self.marks;
@@ -174,12 +184,13 @@ impl Observations {
         (!cuts.is_empty()).then_some(ConfirmSnapshots { cuts })
     }
 
-    /// Removes from a holder's `command` the admissions of joining members that the devices have not yet confirmed
-    /// (rule T3).
+    /// Keeps joining members out of the in-sync set until the devices have confirmed that they have the same snapshots
+    /// as the other members (rule T3). Rewrites each change in the holder's `command` that would admit an unconfirmed
+    /// joiner, so that it keeps the current membership and only raises the epoch.
     ///
-    /// Such a change keeps the membership but still raises the epoch. *Why it is not rejected:* 1. The holder sends the
-    /// request twice. 2. One copy is rejected, so the holder stops waiting for the joiner's writes. 3. The other copy
-    /// arrives late and succeeds.
+    /// Rejecting the change instead would be unsafe: 1. The holder sends the request twice. 2. One copy is rejected, so
+    /// the holder stops waiting for the joiner's writes. 3. The other copy arrives late and succeeds, although the
+    /// joiner now lacks writes. Raising the epoch makes the late copy fail.
     ///
     /// # Errors
     /// `busy`, if the request is based on a configuration that this server has not applied.
@@ -226,8 +237,9 @@ impl Observations {
         Ok(())
     }
 
-    /// Advances the admission check of `joiner`. Returns whether it has every snapshot that was frozen on a member when
-    /// the admission began.
+    /// Advances the check that must pass before `joiner` is admitted to the in-sync set of group `id`. Returns whether
+    /// the joiner has every snapshot that a member had frozen (stored completely and made immutable) when the check
+    /// began.
     fn advance_admission(
         &mut self,
         state: &State,
@@ -248,8 +260,8 @@ impl Observations {
         is_synced
     }
 
-    /// Queries the devices and decides whether `joiner` has the same frozen snapshots as the members. Returns `None`
-    /// while a response is missing.
+    /// Queries the devices and decides, by comparing digests, whether the joining replica `joiner` has the same
+    /// snapshot data as the in-sync members of group `id`. Returns `None` while a response is missing.
     fn verify_joiner(
         &mut self,
         state: &State,
@@ -306,8 +318,9 @@ impl Observations {
         Some(query.expected.is_some() && response.frozen >= walk.cut)
     }
 
-    /// Records a node's responses to queries about frozen snapshots. Returns the next queries for the node, and the
-    /// interval in milliseconds until its next heartbeat.
+    /// Records the `responses` in a node's heartbeat, which say which snapshots its replicas have frozen (stored
+    /// completely and made immutable) and carry any requested digests. Returns the next such queries for the node, and
+    /// the interval in milliseconds until its next heartbeat.
     pub fn handle_marks(
         &mut self,
         state: &State,

@@ -34,11 +34,12 @@ fn other_sites<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<Si
     others.filter_map(|other| Site::of(state, other)).collect()
 }
 
-/// Whether the replica move `moving` should continue.
+/// Whether the replica move `moving` in group `id` should continue, or be cancelled.
 ///
 /// A move off a lost device continues until a heartbeat actually lists that device again, because a new leader
-/// initially assumes that all devices are up. Any other move is cancelled in favor of replacing a lost member that
-/// cannot be ejected. While that member stays in sync, too few members respond for any change to the group.
+/// initially assumes that all devices are up. Any other move is cancelled if the group has a lost member that cannot be
+/// ejected, so that this member can be replaced first: while it stays in the in-sync set, too few members respond for
+/// the move to complete.
 fn should_continue(
     state: &State,
     view: &Observations,
@@ -73,8 +74,8 @@ pub(super) struct CopyCounts {
 }
 
 impl CopyCounts {
-    /// Counts the rebuilds and moves in progress. Skips groups that cannot be served, where nothing is copied, and
-    /// balancing moves, which yield to repairs.
+    /// Counts the rebuilds and moves in progress. Skips groups with too few reachable replicas for any data to be
+    /// copied, and balancing moves, which yield to repairs.
     fn new(state: &State, standings: &AvailabilityMap) -> CopyCounts {
         let mut load = CopyCounts {
             filling: BTreeMap::new(),
@@ -208,8 +209,9 @@ fn is_uneven(state: &State, group: &Group, landmarks: &[Vec<Site<'_>>; 3]) -> bo
     closest > 0 && landmarks[closest - 1].iter().any(|site| site.nearest(&sites) < closest)
 }
 
-/// Returns a sample of the cluster's distinct rooms, racks and hosts: for each level, either all of them or more than
-/// one group can use.
+/// Returns three lists with a sample of the cluster's distinct rooms, racks and hosts. Each list is either complete or
+/// longer than a group can have members, which is enough to tell whether a failure domain exists that a group does not
+/// use.
 fn sample_domains(state: &State) -> [Vec<Site<'_>>; 3] {
     [Spread::Room, Spread::Rack, Spread::Host].map(|level| {
         let mut seen = BTreeSet::new();

@@ -24,40 +24,45 @@ use crate::retention::Usage;
 use crate::state::model::{Device, Group, State, Volume};
 use crate::state::watchlist::Client;
 
-/// Sync status of one group member, as reported by the group's coordinator. Blocks are 4096 bytes.
+/// Sync status of one group member, as reported by the volume's holder. Blocks are 4096 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Whether the coordinator is connected to the member.
+    /// Whether the volume's holder is connected to this group member's device.
     pub connected: bool,
     /// Whether the member has all the data that the other members have.
     pub complete: bool,
     /// Upper bound on the number of blocks that the member is known to lack.
     pub lacking_blocks: u64,
-    /// Number of blocks copied to the member since its comparison began.
+    /// Number of blocks copied to this group member since the holder began to resync it by comparing it with the other
+    /// replicas.
     pub copied_blocks: u64,
-    /// Whether the member is still being compared with the other replicas.
+    /// Whether the holder is still comparing this member's contents with the other replicas to find the blocks that it
+    /// lacks.
     pub comparing: bool,
-    /// Whether the group serves no I/O because this in-sync member keeps refusing to be compared.
+    /// Whether the group serves no I/O because this in-sync member keeps rejecting the requests with which the holder
+    /// compares the replicas' contents.
     pub refuses: bool,
     /// Whether the member is outside the in-sync set, that is, joining or stale.
     pub is_outside: bool,
 }
 
-/// Status of one replica group, as reported by its coordinator.
+/// Status of one replica group, as reported by the volume's holder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupReport {
-    /// Epoch of the group configuration that the coordinator is using.
+    /// Epoch of the group configuration that the volume's holder is using.
     pub epoch: Epoch,
-    /// The coordinator's current phase, such as reconciling or serving.
+    /// The holder's current phase for this group, such as reconciling the replicas or serving I/O.
     pub phase: GroupPhase,
-    /// Progress of the comparison of the group's replicas, in percent.
+    /// Progress, in percent, of the comparison with which the holder finds blocks that differ between the group's
+    /// replicas.
     pub compared_percent: u8,
     /// Sync status of each member, by device.
     pub members: BTreeMap<DeviceId, Progress>,
 }
 
 impl GroupReport {
-    /// Whether the holder has yet to finish comparing the group's replicas.
+    /// Whether the holder has yet to finish comparing the contents of the group's replicas, which it does after
+    /// attaching the volume in order to make them identical.
     pub(super) fn is_comparing(&self) -> bool {
         !matches!(self.phase, GroupPhase::Serving | GroupPhase::Fenced)
     }
@@ -125,9 +130,9 @@ pub(super) struct HeartbeatTimes {
     since: Time,
 }
 
-/// The leader's in-memory view of the cluster: the input to healing that is not in the Raft log.
+/// The leader's in-memory observations of the cluster: the input to healing that is not in the Raft log.
 ///
-/// The view owns:
+/// The struct holds:
 /// - liveness: the last heartbeat of each node and device, and how long the cluster has waited for unresponsive
 ///   devices;
 /// - the latest report from each volume's holder, and each client's digest of its healthy volumes;
@@ -138,14 +143,14 @@ pub(super) struct HeartbeatTimes {
 /// order:
 /// 1. `reset` whenever the leader changes. For the first `NODE_SILENCE_MS` all nodes and devices are then assumed to be
 ///    up.
-/// 2. The `heard_*` methods, as heartbeats and reports arrive.
-/// 3. `decide` once a second. It updates the view from the state (`follow`), assigns repair workers, and returns
-///    commands to propose.
+/// 2. The `handle_*` and `record_*` methods, as heartbeats and reports arrive.
+/// 3. `decide` once a second. It updates the observations from the state (`follow`), assigns repair workers, and
+///    returns commands to propose.
 /// 4. Queries at any time, such as `tasks_of` for a heartbeat response, or `displaceable` for an attach request.
 ///
 /// Example, a device dies while one of its volumes is detached:
-/// 1. `record_device` is no longer called for it. After `NODE_SILENCE_MS` it counts as unresponsive, and after `timeout`
-///    as lost.
+/// 1. `record_device` is no longer called for it. After `NODE_SILENCE_MS` it counts as unresponsive, and after
+///    `timeout` as lost.
 /// 2. `decide` adds an entry to `tasks`. The assigned node gets it in a heartbeat response, attaches the volume as a
 ///    repair worker, and ejects the lost member.
 /// 3. `decide` returns a `ReplaceMember` command that names a spare.
@@ -161,33 +166,40 @@ pub struct Observations {
     /// the device again.
     pub(super) left: BTreeSet<DeviceId>,
     pub(super) nodes: BTreeMap<NodeId, Time>,
-    /// Nodes that have sent a shutdown notice, with the run id of the process that sent it.
+    /// Nodes that have sent a shutdown notice, each with the id of the process that sent it. A node gets a new such id
+    /// at each start, so a restarted node can be told from delayed messages of the old process.
     pub(super) shutdowns: BTreeMap<NodeId, [u8; 16]>,
     /// For each unresponsive device: a timestamp, and the total time that the cluster had waited for the device by
     /// then.
     pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
-    /// Copy of the state at the last call to `follow`, and the time of this leader's first call.
+    /// Copy of the replicated state at the last call to `follow`, which compares it with the current state to find
+    /// changes. Paired with the time of this leader's first call to `follow`.
     pub(super) followed: Option<(State, Time)>,
-    /// Volumes that have been reported but are not in the `followed` copy of the state.
+    /// Volumes that a holder has reported but that were created after the `followed` copy of the state was taken. The
+    /// next `follow` checks them explicitly, because comparing the states would miss a volume that has since been
+    /// deleted.
     pub(super) unfollowed: BTreeSet<VolumeId>,
-    /// Time at which this leader saw each volume's latest grant or release. Has only changes after its first call to
-    /// `follow`.
+    /// Time at which this leader saw each volume's latest attachment or release, from which the timeout for a dead
+    /// holder runs. Has no entry for a volume that has not changed since this leader's first call to `follow`.
     pub(super) grants: BTreeMap<VolumeId, Time>,
-    /// Time at which this leader last saw a change in each volume's guest, or in whether that guest has a holder. Has
-    /// only changes after its first call to `follow`.
+    /// Time at which this leader last saw a change in each volume's guest, or in whether a client holds the volume for
+    /// that guest. The timeout for a dead guest runs from then. Has no entry for a volume that has not changed since
+    /// this leader's first call to `follow`.
     pub(super) guests: BTreeMap<VolumeId, Time>,
     pub(super) removal_counts: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
     /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
     pub(super) with_trouble: BTreeSet<VolumeId>,
-    /// Volumes in `with_trouble` that have a member which refuses to be compared.
+    /// Volumes whose latest report shows an in-sync member that keeps rejecting the holder's requests to compare
+    /// replicas, which blocks I/O. A subset of `with_trouble`.
     with_refusal: BTreeSet<VolumeId>,
     pub(super) sums: BTreeMap<Client, ClientDigest>,
-    /// Position at which the incremental scan for dead guests resumes.
+    /// Client and volume at which the incremental scan of attached volumes for dead guests resumes. `None` restarts it
+    /// from the beginning.
     pub(super) unconfirmed_from: Option<(Client, VolumeId)>,
     pub(super) held: BTreeMap<NodeId, HeldList>,
-    /// For each attachment that has left a node's list of live attachments: its generation, and the time at which it
-    /// was last listed.
+    /// For each volume whose client a node no longer lists as connected: the generation of that attachment, and the
+    /// time of the last heartbeat that listed it. Used to tell how long the client has been gone.
     pub(super) held_until: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
     /// For each volume with damaged blocks, the nodes that report the damage. The inverse of `damaged`.
@@ -197,8 +209,8 @@ pub struct Observations {
     pub(crate) visits: u64,
     /// Index of the keys of `tasks` by the assigned node.
     pub(super) tasks_by_node: BTreeSet<(NodeId, VolumeId)>,
-    /// Replicas that are kept although other devices have replaced them. The value is true until the replica has been
-    /// compared with its group.
+    /// Old replicas on devices that returned after being replaced, kept because they may have good copies of blocks
+    /// that their group has lost. The value is true until the replica has been compared with its group.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
     /// Time of the last scan for replicas that could be spread over more distant failure domains.
     pub(crate) spread_at: Option<Time>,
@@ -213,7 +225,7 @@ pub struct Observations {
     pub(crate) balancing: Balancer,
     /// Space used by each replica, as reported by the nodes.
     pub usage: Usage,
-    /// A deliberately injected bug, used to check that the tests detect it.
+    /// A deliberately injected ("planted") bug, used to check that the tests detect it.
     pub planted: Planted,
 }
 
@@ -222,7 +234,7 @@ fn ms(ms: u64) -> Duration {
 }
 
 impl Observations {
-    /// Clears the view. Called when this server becomes the leader or stops being the leader.
+    /// Clears all observations. Called when this server becomes the leader or stops being the leader.
     pub fn reset(&mut self, now: Time) {
         *self = Observations {
             leader_since: now,
@@ -237,14 +249,16 @@ impl Observations {
         self.shutdowns.remove(&node);
     }
 
-    /// Records a shutdown notice from the process `run` of `node`. The node and its devices count as down immediately.
+    /// Records a shutdown notice from `node`, whose current process has the id `run` (new at each start). The node and
+    /// its devices count as down immediately.
     pub fn handle_shutdown(&mut self, node: NodeId, run: [u8; 16], state: &State, now: Time) {
         self.nodes.insert(node, now);
         self.shutdowns.insert(node, run);
         self.handle_start(node, &BTreeSet::new(), state, now);
     }
 
-    /// Whether the process `run` of `node` has sent a shutdown notice. Messages that it sent earlier may still arrive.
+    /// Whether the process of `node` with the id `run` (new at each start) has sent a shutdown notice. Used to ignore
+    /// its earlier messages, which may still arrive.
     pub fn has_shut_down(&self, node: NodeId, run: [u8; 16]) -> bool {
         self.shutdowns.get(&node) == Some(&run)
     }
@@ -430,8 +444,8 @@ impl Observations {
                 .is_some_and(|volume| !volume.replicas_equal)
     }
 
-    /// Returns the members that block their group's I/O by refusing to be compared, according to recent reports from
-    /// holders.
+    /// Returns the in-sync members that block their group's I/O by rejecting the holder's requests to compare replicas,
+    /// according to recent reports from holders.
     pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
@@ -476,13 +490,13 @@ impl Observations {
         self.damaged.iter().map(|(node, volumes)| (*node, volumes))
     }
 
-    /// Returns the generation of the holder that a repair worker may displace now. `None` if the volume has no holder,
-    /// or its holder may be alive.
+    /// Returns the generation of the holder of `volume` if that holder counts as dead, so that a repair worker may
+    /// fence it and take over. `None` if the volume has no holder, or its holder may be alive.
     ///
     /// A repair worker or a CLI command counts as dead once it has not reported for a timeout. Any other client counts
     /// as dead when all of these hold:
-    /// - This leader has known its grant for a minute. A client that has just attached has not reported yet, and a new
-    ///   leader has received no reports at all.
+    /// - This leader has known of its attachment for a minute. A client that has just attached has not reported yet,
+    ///   and a new leader has received no reports at all.
     /// - For a minute it has sent no report, and no node has listed its generation as having a live connection.
     /// - It cannot be writing to devices that are cut off from this leader (`may_be_partitioned`).
     ///
@@ -513,8 +527,9 @@ impl Observations {
         is_dead.then_some(generation)
     }
 
-    /// Returns the volume's current guest turn if that guest counts as dead (D7): its holder counts as dead, or it has
-    /// had no holder for `dead-after`.
+    /// If the guest that owns `volume` counts as dead, returns its turn (the sequence number that identifies this
+    /// guest's ownership), so that another guest may take the volume (rule D7). A guest counts as dead if its holder
+    /// does, or if it has had no holder for the `dead-after` timeout.
     pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
         let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
         let since = self.guest_known_since(volume, known);
@@ -526,9 +541,9 @@ impl Observations {
         is_dead.then_some(known.guests.turn)
     }
 
-    /// Whether a client could be writing to `group` without this leader's knowledge, because a write quorum of members
-    /// was unresponsive at some time within `dead-after`. False once a write quorum is permanently lost: the client
-    /// then counts as lost too.
+    /// Whether a client could be writing to `group` in a network partition that this leader cannot see, because a write
+    /// quorum of members was unresponsive at some time within the `dead-after` timeout. False once a write quorum has
+    /// been down long enough to count as lost: the client is then presumed lost with those members.
     fn may_be_partitioned(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
         let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
         let dead_after_ms = state.settings().dead_after_ms;

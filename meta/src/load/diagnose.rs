@@ -34,7 +34,8 @@ pub(crate) enum Cause {
 pub(crate) struct Finding {
     pub(crate) cause: Cause,
     pub(crate) device: Option<DeviceId>,
-    /// Percentage of the volume's waits that this cause affects. 0 means that the other replicas hide it.
+    /// Percentage of the time that the volume waits for I/O which this cause affects. 0 means that the other replicas
+    /// respond first, so the volume does not wait for the affected device.
     pub(crate) waited_percent: u32,
 }
 
@@ -72,8 +73,8 @@ pub(crate) fn stages(sample: &VolumeSample) -> [Stages; 2] {
     })
 }
 
-/// Corrects the measured network time. A response appears to be in transit until the export processes it, and that
-/// delay belongs to the export.
+/// Returns the network time `measured_us` without the delay caused by the export (the process that serves the volume),
+/// because a response appears to be in transit until the export processes it. Returns 0 if the export is overloaded.
 fn network_us(sample: &VolumeSample, measured_us: u64) -> u64 {
     match export_cause(sample) {
         Some(_) => 0,
@@ -89,7 +90,8 @@ fn export_cause(sample: &VolumeSample) -> Option<Cause> {
     }
 }
 
-/// Whether `part` is a large enough share of `total` to be reported as a cause.
+/// Whether `part` is a large enough share of `total` (a latency or a device's work) to be reported as a cause of
+/// slowness: at least `1 / CAUSE_PARTS`.
 fn is_significant(part: u64, total: u64) -> bool {
     part > 0 && part >= total / CAUSE_PARTS
 }

@@ -99,7 +99,8 @@ impl History {
         self.steps.is_empty() || self.end() + LOAD_STEPS <= millis(now) / LOAD_STEP_MS
     }
 
-    /// Returns the buckets that ended at least `lag` ago. Later buckets may still be missing reports.
+    /// Returns the load in each time bucket that ended at least `lag` ago, oldest first. Later buckets are omitted
+    /// because they may still be missing reports.
     pub(crate) fn points(&self, now: Time, unix_ms: u64, lag: Duration) -> Vec<LoadPoint> {
         if self.steps.is_empty() {
             return Vec::new();

@@ -152,8 +152,9 @@ impl Load {
             .map(|(id, (sample, _))| (id, sample))
     }
 
-    /// Periodically drops old samples and recomputes the typical device speeds; does nothing if not yet due. `medium`
-    /// must return `None` for a device that no longer exists.
+    /// Drops old load samples and recomputes the typical device speeds; does nothing if that is not yet due. `sources`
+    /// counts the volumes and devices that send reports. `medium` returns a device's storage medium, or `None` if the
+    /// device no longer exists.
     pub(crate) fn sweep(
         &mut self,
         now: Time,
@@ -187,8 +188,9 @@ impl Load {
         }
     }
 
-    /// Chooses which volumes have a load history. Half of the slots go to the slowest volumes. Other volumes keep their
-    /// slot until it is needed, so that volumes of similar latency do not keep evicting each other.
+    /// Chooses the volumes for which the leader keeps a load history, at most `LOAD_VOLUME_HISTORIES_MAX`. Half of
+    /// these slots go to the slowest volumes. Other volumes keep their slot until it is needed, so that volumes of
+    /// similar latency do not keep evicting each other.
     fn choose_histories(&mut self) {
         let latency = |id: &VolumeId| self.volumes.get(id).map(|(sample, _)| latency_us(sample));
         let mut all = Vec::from_iter(

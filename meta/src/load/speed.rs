@@ -16,7 +16,8 @@ use crate::limits::{
 };
 use crate::state::profiles::Medium;
 
-/// Number of pressure (concurrent load) buckets in a device's baseline, one for each power of two.
+/// Number of load levels for which a device's usual service time is tracked separately, one for each doubling of its
+/// concurrent load (`pressure`).
 const LEVELS: usize = 8;
 
 /// A device's mean service time, and the pressure (concurrent load) at which it was measured.
@@ -104,13 +105,13 @@ pub(crate) struct Slowness {
 /// Tracks one device's baseline service times and whether it is currently slow.
 #[derive(Debug, Default)]
 pub(crate) struct SpeedTracker {
-    /// Baseline for reads and for writes, per pressure level: the mean service time while the device was healthy, and
-    /// the number of seconds it covers.
+    /// The device's usual speed, for reads and for writes at each level of concurrent load: the mean service time while
+    /// the device was healthy, and the number of seconds of samples that this mean covers.
     baseline: [[(ServiceTime, f32); LEVELS]; 2],
     /// The device's most recent slow sample, with the time at which it arrived.
     last: Option<(Slowness, Time)>,
     slow_for: Duration,
-    /// Total span of the normal samples since the device's last slow sample.
+    /// Total time covered by the load samples with normal speed since the device's last slow sample.
     normal_for: Duration,
     is_problem: bool,
 }
@@ -182,16 +183,16 @@ impl SpeedTracker {
         usual.pressure += (service.pressure - usual.pressure) * weight;
     }
 
-    /// Returns the evidence if the device has been slow for at least a few seconds. The result persists after its I/O
-    /// stops, because clients avoid a very slow device.
+    /// Returns the measured and usual service times if the device has been slow for at least a few seconds. The result
+    /// persists after its I/O stops, because clients avoid a very slow device, which then produces no new samples.
     pub(crate) fn slowness(&self, now: Time) -> Option<Slowness> {
         let is_slow = self.is_problem || (self.normal_for.is_zero() && self.slow_for >= SLOW_SEEN_MIN);
         let (slowness, at) = self.last.filter(|_| is_slow)?;
         (now.saturating_since(at) < SLOW_KEPT).then_some(slowness)
     }
 
-    /// Returns the evidence if the device has been slow for as long as the setting `slow-after`, which makes it a
-    /// health problem.
+    /// Returns the measured and usual service times if the device has been slow for as long as the setting
+    /// `slow-after`, which makes it a health problem.
     pub(crate) fn problem(&self, now: Time) -> Option<Slowness> {
         self.slowness(now).filter(|_| self.is_problem)
     }

@@ -102,14 +102,15 @@ pub enum LogError {
         /// Description and location of the corrupt data.
         what: String,
     },
-    /// This member cannot use the file: another program version or another member wrote it, or it is not a valid
-    /// backup.
+    /// The file is intact but unusable for this metadata server: it was written by a different program version or by a
+    /// different server, or it is not a valid backup.
     #[error("{what}")]
     Foreign {
         /// The complete error message.
         what: String,
     },
-    /// The feature level of the file at the given path is not supported by this program.
+    /// The file at the given path was written at a feature level (a cluster-wide format version) that this program does
+    /// not support.
     #[error("{0}: {1}")]
     Level(String, cairn_proto::level::LevelError),
 }

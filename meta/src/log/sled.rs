@@ -266,8 +266,8 @@ impl SledLogStore {
         decode_hard_state(&mut Reader::new(&value)).map_err(|error| self.damaged("the hard state", error))
     }
 
-    /// Returns whether the log has neither a vote nor entries. Such a newly created directory may legitimately lack its
-    /// `vote` file.
+    /// Returns whether the log has neither a vote nor entries, as in a newly created data directory. Only such a
+    /// directory may lack its `vote` file without being considered damaged.
     fn is_untouched(&self) -> Result<bool, LogError> {
         Ok(self.read_hard_state()?.vote == 0 && self.tree.scan_prefix([ENTRY_PREFIX]).next().is_none())
     }

@@ -13,7 +13,8 @@ use crate::state::command::{CommandError, Logged};
 use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
-/// Id that matches a response to its request. Chosen by the caller; must be unique within one run of the `MetaNode`.
+/// Id that matches the outcome of a proposal or read to its request. Chosen by the caller; must be unique during the
+/// lifetime of one `MetaNode`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
@@ -22,8 +23,8 @@ pub struct Ticket(pub u64);
 pub struct NodeConfig {
     /// Raft member id. Must not be 0.
     pub id: u64,
-    /// Id of this run, different for each start of the member, so that entries proposed by an earlier run are not
-    /// mistaken for its own.
+    /// Id of this process lifetime; must differ each time the member starts. Proposed log entries are tagged with it,
+    /// so that entries proposed before a restart are not matched to current requests.
     pub run: u64,
     /// Interval between two Raft ticks.
     pub tick: Duration,
@@ -34,7 +35,8 @@ pub struct NodeConfig {
     /// Whether the member records what it applies, for the audit log. [`take_applied`](super::MetaNode::take_applied)
     /// drains the records.
     pub audit: bool,
-    /// Feature level that this program supports. Only the simulator sets an older level.
+    /// Highest feature level (cluster-wide version of formats and commands) that this program supports. Only the
+    /// simulator sets an older level.
     pub level: Level,
     /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
@@ -113,7 +115,7 @@ pub enum AppliedChange {
     Command {
         /// Index of the command's log entry.
         index: u64,
-        /// The command with its caller.
+        /// The applied command, with its proposal time and the client that requested it.
         logged: Box<Logged>,
         /// Error code if the command was refused and so changed nothing; `None` if it succeeded.
         refused: Option<Code>,
@@ -182,7 +184,7 @@ pub enum NodeError {
     /// This program version cannot decode the committed command at the given log index.
     #[error("entry {0} of the log can't be applied: {1}")]
     Command(u64, CommandError),
-    /// This program is too old or too new for the cluster.
+    /// This program version does not support the cluster's feature level: it is too old or too new.
     #[error("{0}")]
     Level(#[from] LevelError),
     /// The Raft library returned a fatal error.

@@ -236,7 +236,8 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
-    /// Checks that the cluster's feature level is high enough for `command`.
+    /// Checks that the cluster's feature level is high enough for `command`, which ensures that every metadata server
+    /// can decode it.
     ///
     /// # Errors
     /// `feature-level` if the level is too low.

@@ -38,12 +38,13 @@ pub struct PlanInputs<'a> {
     pub state: &'a State,
     /// Space usage of volumes and snapshots, as reported by the nodes.
     pub usage: &'a Usage,
-    /// Job queues of the backup stores that have a running mover.
+    /// Summary of the unfinished backup jobs of each backup store that has a running mover (a backup worker process).
+    /// Decides whether a scheduled backup may start.
     pub queues: &'a Queues,
     /// Returns whether a client has the given snapshot open for reading.
     pub is_read: &'a dyn Fn(VolumeId, Layer) -> bool,
-    /// Returns whether the volume's metadata may be an old copy. Such a volume is skipped, because it may have been
-    /// restored from the trash.
+    /// Returns whether this server's metadata about the volume may come from an old copy of its state. Retention skips
+    /// such a volume, because the old copy may show it in the trash although it has since been restored.
     pub is_in_doubt: &'a dyn Fn(VolumeId) -> bool,
     /// Current time on the monotonic clock.
     pub now: Time,
@@ -54,7 +55,7 @@ pub struct PlanInputs<'a> {
 /// The result of one round of retention planning.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Commands for the leader to propose. The next round must wait for their outcomes.
+    /// Commands for the leader to propose. The leader must wait for their outcomes before it plans again.
     pub commands: Vec<Command>,
     /// Log messages about scheduled snapshots that have failed.
     pub failures: Vec<String>,
@@ -67,16 +68,19 @@ pub struct Retention {
     unfinished: SweepCursor<VolumeId>,
     ageing: SweepCursor<VolumeId>,
     locked: SweepCursor<VolumeId>,
-    /// Time up to which elapsed time has been added to the clock that times snapshot locks.
+    /// Monotonic time up to which elapsed time has been added to the lock clock, the replicated counter by which
+    /// snapshot locks (protection against deletion) expire.
     counted: Time,
-    /// The tenant policy for each node: over-quota volumes and public snapshots.
+    /// The lists that the leader sends to each storage node to enforce: volumes whose tenant is over quota, and
+    /// snapshots that are public.
     pub(crate) policies: policy::Policies,
-    /// The full device at which the next search for data to purge starts.
+    /// Id of the nearly full device at which the next search for trashed volumes and snapshots to delete early resumes.
     full_from: DeviceId,
-    /// Time before which nothing is planned, because snapshot readers may not have reported to this leader yet.
+    /// Time before which no snapshot is taken or deleted automatically, because clients may not yet have told this new
+    /// leader which snapshots they are reading.
     plan_from: Time,
-    /// Earliest time for the next purge. Before it, devices may not have reported the space freed by the last purge,
-    /// including an earlier leader's.
+    /// Earliest time for the next early deletion of trashed volumes or snapshots from full devices. Before then,
+    /// devices may not have reported the space freed by the last such purge, including one by an earlier leader.
     next_purge_at: Time,
 }
 
@@ -118,8 +122,8 @@ impl Retention {
         }
     }
 
-    /// Returns a command that advances the clock that times snapshot locks, if one is due. A lost step only makes locks
-    /// last longer.
+    /// Returns a command, if one is due, that adds the elapsed time to the lock clock: the replicated counter by which
+    /// snapshot locks (protection against deletion) expire. Losing such a command only makes locks last longer.
     fn count_time(&mut self, moment: &PlanInputs<'_>) -> Option<Command> {
         let passed_ms = moment.now.saturating_since(self.counted).as_millis() as u64;
         let has_locks = !moment.state.watchlist().locked.is_empty();

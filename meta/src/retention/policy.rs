@@ -1,5 +1,5 @@
-//! Sums each tenant's used space, and computes the tenant policy that each node enforces (rules N1 and N2). This module
-//! does no I/O.
+//! Sums each tenant's used space, and computes the policy that each storage node enforces: which volumes may not grow
+//! because their tenant is over quota (rule N1), and which snapshots are public (rule N2). This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -29,7 +29,9 @@ impl TenantMeter {
             .map_or(0, |sum| (*sum).try_into().unwrap_or(u64::MAX))
     }
 
-    /// Records that the existing group `id` uses `bytes` bytes. Caps the value at what the group's views can hold.
+    /// Records that the existing group `id` uses `bytes` bytes of its tenant's quota. Caps the reported value at the
+    /// most that the group can hold: its size times the number of the volume's views (its snapshots and its current
+    /// state).
     pub(super) fn record(&mut self, state: &State, id: GroupId, bytes: u64) {
         let volume = &state.volumes()[&id.volume];
         if volume.tenant.is_empty() {
@@ -68,7 +70,8 @@ impl TenantMeter {
     }
 
     /// Returns commands that record which tenants have crossed their usage quota in either direction. A drop below the
-    /// quota counts only if `is_complete`, because reports may still be missing.
+    /// quota counts only if `is_complete` says that all devices have reported their usage, because missing reports make
+    /// usage seem too low.
     pub(crate) fn crossings(&self, state: &State, is_complete: impl FnOnce() -> bool) -> Vec<Command> {
         let is_complete = std::cell::LazyCell::new(is_complete);
         let crossed = state.tenants().iter().filter_map(|(name, tenant)| {
@@ -92,18 +95,20 @@ pub(crate) struct Policy {
     /// Volumes whose tenant has reached its usage quota.
     pub(crate) full: Vec<VolumeId>,
     pub(crate) public: Vec<(VolumeId, Layer)>,
-    /// Hash of the policy, sent in heartbeat responses. 0 if `full` and `public` are both empty.
+    /// Hash of the node's lists of over-quota volumes (`full`) and public snapshots (`public`), or 0 if both are empty.
+    /// Sent in heartbeat responses, so that the node can tell when to fetch the lists again.
     pub(crate) digest: u64,
 }
 
-/// Continuously recomputes the tenant policies of all nodes in bounded steps, so that a heartbeat only needs a lookup.
+/// Continuously recomputes each storage node's lists of over-quota volumes and public snapshots in bounded steps, so
+/// that handling a heartbeat only needs a lookup.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    /// Policies from the last completed round. `None` until the first round ends; until then nodes keep their current
-    /// policy.
+    /// Each node's lists of over-quota volumes and public snapshots, from the last complete pass over the volumes.
+    /// `None` until this leader's first pass ends; until then nodes keep the lists that they have.
     ready: Option<BTreeMap<NodeId, Policy>>,
     next: BTreeMap<NodeId, Policy>,
-    /// Volumes that the current round has yet to process.
+    /// Volumes that the current pass has yet to add to their nodes' lists of over-quota volumes and public snapshots.
     remaining: Vec<VolumeId>,
 }
 

@@ -12,7 +12,8 @@ use crate::state::command::{Command, DeleteSnapshots, EndLocks, PurgeVolume, Und
 use crate::state::history::{Snapshot, SnapshotKind};
 use crate::state::model::{Device, DeviceState};
 
-/// A candidate for deletion: a snapshot, or a volume in the trash if the layer is `None`.
+/// A candidate for automatic deletion: the volume's snapshot with this layer number, or the whole volume (which is in
+/// the trash) if the layer is `None`.
 type Victim = (VolumeId, Option<Layer>);
 
 impl PlanInputs<'_> {
@@ -25,8 +26,9 @@ impl PlanInputs<'_> {
         })
     }
 
-    /// Returns commands that remove the snapshot locks that have expired by both the wall clock and the logged lock
-    /// clock.
+    /// Returns commands that remove the expired snapshot locks (protection against deletion) of the volumes `ids`. A
+    /// lock must have expired by both the wall clock and the elapsed time that leaders have committed to the Raft log,
+    /// so that a wrong wall clock cannot end it early.
     pub(super) fn ended_locks(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let ended = ids.into_iter().filter_map(|volume| {
             let agreed_ms = self.unix_ms.filter(|_| !(self.is_in_doubt)(volume))?;
@@ -39,9 +41,10 @@ impl PlanInputs<'_> {
         ended.take(RETENTION_COMMANDS_MAX)
     }
 
-    /// Returns commands that delete expired trash, and snapshots that have expired or exceed their schedule's count. A
-    /// trashed volume keeps its snapshots, so that a restore brings them back. The snapshots of a retained volume are
-    /// still in use, and do expire.
+    /// Returns commands that delete, among the volumes `ids`, those whose time in the trash is over, and snapshots that
+    /// have expired or exceed their schedule's count. A trashed volume keeps its snapshots, so that a restore brings
+    /// them back. The exception is a retained volume (deleted, but kept because its snapshots are still usable), whose
+    /// snapshots do expire.
     pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
         let sure = ids.into_iter().filter(|id| !(self.is_in_doubt)(*id));
         let volumes = sure.filter_map(|id| self.state.volumes().get_key_value(&id));
@@ -70,8 +73,8 @@ impl PlanInputs<'_> {
         })
     }
 
-    /// Returns commands that delete just enough for each full device to regain `ROOM_FREE_PERCENT` of free space.
-    /// `from` is the device at which the search resumes.
+    /// Returns commands that delete just enough trashed volumes and scheduled snapshots for each full device to regain
+    /// `ROOM_FREE_PERCENT` percent of free space. `from` is the device at which the search resumes.
     pub(super) fn free_space(&self, from: &mut DeviceId) -> Vec<Command> {
         let lacking = |device: &Device| {
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
@@ -152,8 +155,9 @@ impl PlanInputs<'_> {
         Vec::from_iter(victims.into_iter().map(|(.., victim)| victim)).into_iter()
     }
 
-    /// Iterates over the snapshots of volume `id` that retention may consider, oldest first. Skips those that a
-    /// recovery protects.
+    /// Iterates over the snapshots of volume `id` that the leader may consider for automatic deletion, oldest first.
+    /// Skips those that may still be in use unknown to the leader, because a metadata recovery may have missed their
+    /// clones or the volume's holder.
     fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
         let volume = &self.state.volumes()[&id];
         let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
@@ -162,8 +166,9 @@ impl PlanInputs<'_> {
         })
     }
 
-    /// Iterates over the snapshots of `schedule` in order of retention priority, newest first. Snapshots identical to a
-    /// newer one come last, or a guest that only reads would push out all the distinct ones.
+    /// Iterates over the snapshots that `schedule` has taken of volume `id`, those most worth keeping first. Newer ones
+    /// come first, except that snapshots with the same content as a newer one come last. Otherwise identical snapshots
+    /// of a guest that only reads would push out all the distinct ones.
     fn by_priority(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
         let mut different = Vec::<(Layer, &Snapshot)>::new();
         let mut equal = Vec::new();

@@ -12,9 +12,11 @@ use crate::state::watchlist::SweepCursor;
 /// Space used by one view (a snapshot or the volume's head) in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ViewBytes {
-    /// Bytes written in this view. The sum over all views is the total space used.
+    /// Bytes of the blocks written between the previous snapshot and this view (a snapshot, or the volume's current
+    /// state). The sum over all views is the total space used.
     pub new: u64,
-    /// Bytes that no other view references, which deleting this view would free.
+    /// Bytes of the blocks that only this view (a snapshot, or the volume's current state) references, and that
+    /// deleting it would free.
     pub exclusive: u64,
 }
 
@@ -69,8 +71,9 @@ impl Usage {
         }
     }
 
-    /// Records the size of each view in the replica of group `id` on `device`. The sizes count for the group only if
-    /// the replica is in sync and has no more views than the volume's table allows.
+    /// Records the space that each view (a snapshot, or the volume's current state) uses in the replica of group `id`
+    /// on `device`. The sizes count as the group's usage only if the replica is in sync and reports at most one view
+    /// more than the volume is known to have.
     pub fn record(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
         let Some(group) = state.groups().get(&id) else { return };
         let is_in_sync = group.in_sync.contains(device);
@@ -95,7 +98,8 @@ impl Usage {
         }
     }
 
-    /// Records that the replica of group `id`, of `bytes` bytes, may be leaving `device`.
+    /// Records that the replica of group `id`, of `bytes` bytes, may be moving off `device`, so that its space there
+    /// can later be counted as about to be freed.
     pub(crate) fn record_leaving(&mut self, device: DeviceId, id: GroupId, bytes: u64) {
         let replicas = self.leaving.entry(device).or_default();
         if replicas.len() < LEAVING_REPLICAS_MAX {
@@ -157,8 +161,9 @@ impl Usage {
         Some(views.sum::<ViewBytes>().new)
     }
 
-    /// Like `of_group`, but capped at the used bytes of the group's fullest in-sync device, plus 1 % of its capacity
-    /// for lag. A lost node's last report thus cannot keep the group from getting a spare.
+    /// Returns the reported size in bytes of group `id`, capped at the used bytes of its fullest in-sync device plus 1
+    /// % of that device's capacity (to allow for reporting delay). The cap keeps an exaggerated last report from a lost
+    /// node from making the group seem too large for any spare device. `None` if no size was reported.
     pub(crate) fn credible_bytes(&self, state: &State, id: GroupId) -> Option<u64> {
         let devices = state
             .groups()
@@ -176,8 +181,9 @@ impl Usage {
         self.sum(state, volume, Some(view), None)
     }
 
-    /// Sums the space used by `view` (all views if `None`) over the volume's groups on device `on` (all groups if
-    /// `None`).
+    /// Sums the space used by `view`, a snapshot or the volume's current state (all of them if `None`), over the
+    /// volume's groups on device `on` (all groups if `None`). Returns `None` if one of those groups has not been
+    /// reported yet.
     pub(super) fn sum(
         &self,
         state: &State,

@@ -35,7 +35,8 @@ const TAIL_BYTES: u64 = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct AuditLog {
     path: PathBuf,
-    /// Id of the server's data directory, in hex. Log indexes restart in a new directory, as after a recovery.
+    /// Id of the server's data directory, in hex. Written to each audit line, because Raft log indexes start again in a
+    /// new directory, as after a metadata recovery.
     directory: String,
     rate_limiter: Arc<AuditRateLimiter>,
     file_bytes: u64,
@@ -43,7 +44,8 @@ pub(crate) struct AuditLog {
     written: u64,
     /// SHA-256 of the last line written, in hex.
     head: Option<String>,
-    /// If greater than `written`: the Raft index up to which entries could not be written.
+    /// Highest Raft index whose audit line failed to be written. If greater than `written`, the next write records the
+    /// entries in between as a gap.
     missed: u64,
     /// Whether the file ends in a partially written line.
     is_torn: bool,

@@ -45,7 +45,8 @@ impl Backups {
         }
     }
 
-    /// Writes a metadata backup every hour. Returns only if this server has been superseded by a recovery.
+    /// Writes a metadata backup every hour. Returns only if this server is obsolete, because the cluster's metadata has
+    /// since been recovered on other servers.
     pub(crate) async fn run(self: Arc<Backups>, handle: Handle) {
         loop {
             tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;

@@ -84,8 +84,9 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// Turns this cluster into the next incarnation of a lost cluster with the same id, starting from the backup `old`.
-    /// Blocks for up to a second.
+    /// Replaces this new cluster's state with one that recovers a lost cluster with the same id, starting from the
+    /// backup `old`. The result gets a higher incarnation number, which supersedes any surviving old servers. Blocks
+    /// for up to a second.
     ///
     /// # Errors
     /// `old` belongs to another cluster, or is newer than the current time.
@@ -327,8 +328,9 @@ pub(crate) fn is_used(dir: &Path) -> bool {
     dir.join(FILE).exists() || SledLogStore::exists(dir)
 }
 
-/// Creates the Raft log from the initial state if that is still pending, and removes the bootstrap file. If the file
-/// stayed, losing the log would silently restore the initial state.
+/// On a server's first start, creates the Raft log from the initial state that `Bootstrap` stored in `dir`, and removes
+/// the bootstrap file. If the file stayed, a server that later lost its log would silently restart from the initial
+/// state.
 pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError> {
     let path = dir.join(FILE);
     let Some(bytes) = file::read(dir, FILE, MAGIC, FORMAT)? else {

@@ -42,7 +42,8 @@ impl Clocks {
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::max))
     }
 
-    /// Returns the time to use for expiry checks. Without a majority it is the earliest reading.
+    /// Returns the Unix time in milliseconds to use for expiry checks: the time that a majority of the servers agree on
+    /// or, without a majority, the earliest clock reading, so that nothing expires too early.
     pub(crate) fn expiry_ms(&self) -> u64 {
         self.agreed_ms()
             .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::min))

@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use super::driver::{Event, Handle};
 use crate::limits::{MEMBER_RESPONSE_MS, PLACES_MAX, SEARCH_INTERVAL_MS};
 
-/// While there is no leader, probes the addresses configured in `configured_endpoints` and reports to the driver which member
-/// responds at each. Never returns; abort the task to stop it.
+/// While there is no Raft leader, probes the metadata server addresses configured in `listed`, and tells the driver
+/// thread which member responds at each. Never returns; abort the task to stop it.
 pub(crate) async fn run(listed: MetaClient, identity: Identity, handle: Handle) {
     loop {
         if matches!(handle.read_local(|world| Ok(world.status.leader)).await, Ok(0)) {

@@ -160,7 +160,8 @@ pub(crate) enum Event {
     Stop,
 }
 
-/// The errors with which other metadata servers were rejected, keyed by member id and directory id.
+/// The errors with which this server has rejected other metadata servers that were removed from the cluster or have
+/// lost their log. Keyed by the sender's member id and the id of its data directory.
 pub(crate) type Rejections = Arc<Mutex<BTreeMap<(u64, u64), Refusal>>>;
 
 /// A handle through which other threads send events and requests to the driver thread.
@@ -267,7 +268,7 @@ impl Handle {
         self.request(Event::Propose(by, Box::new(make), then), receiver).await
     }
 
-    /// Runs `query` on the driver thread as a linearizable read.
+    /// Runs `query` against the replicated state as a linearizable read, on the Raft driver thread.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&mut Context<'_>) -> Result<T, Refusal> + Send + 'static,
@@ -282,7 +283,7 @@ impl Handle {
         self.request(Event::Read(self.caller, query), receiver).await
     }
 
-    /// Runs `read_local` on the driver thread against this server's local state, which may be stale.
+    /// Runs `look` on the Raft driver thread against this server's local state, which may be stale.
     pub(crate) async fn read_local<T: Send + 'static>(
         &self,
         look: impl FnOnce(&mut Context<'_>) -> Result<T, Refusal> + Send + 'static,
@@ -323,8 +324,9 @@ impl Handle {
     }
 }
 
-/// Wraps a read that Raft has confirmed, to run on its caller's next turn. A later state is still linearizable, but the
-/// read fails if leadership was lost meanwhile, because only a leader has soft state.
+/// Wraps a linearizable read that Raft has confirmed, so that it can wait in the fair queue until its caller's turn.
+/// Reading a later state is still linearizable. If this server was the leader (`has_led`) and no longer is, the read
+/// fails, because it may need the leader's in-memory state.
 fn deferred(query: Query, has_led: bool) -> Event {
     Event::LocalRead(Box::new(move |world| match world.check_leader() {
         Err(refusal) if has_led => query(Err(failure(refusal, world))),
@@ -369,7 +371,8 @@ pub(crate) struct Driver {
     transport: Transport,
     rejections: Rejections,
     audit: Option<AuditLog>,
-    /// Number of entries of the revoked key list that have been passed to this server's TLS identity.
+    /// Number of entries of the replicated list of revoked keys that have already been passed to this server's TLS
+    /// layer, which rejects peers with those keys.
     revoked_published: usize,
     /// Whether a Raft snapshot is being downloaded from the leader.
     is_fetching: bool,
@@ -380,16 +383,19 @@ pub(crate) struct Driver {
     reads: BTreeMap<Ticket, (Option<Fingerprint>, Query)>,
     fair_queue: FairQueue<Fingerprint, Event>,
     last_housekeeping: Time,
-    /// Ticket of the housekeeping proposal in flight, if any. There is at most one.
+    /// Ticket (request id) of the leader's own periodic proposal that is in flight, such as one that records device
+    /// reports or a key rotation. There is at most one.
     housekeeping: Option<Ticket>,
     last_heal: Time,
-    /// Time of the next step of the incremental health survey.
+    /// Time of the next step of the incremental scan that computes cluster health when very many volumes are unhealthy.
     survey_at: Time,
     /// Time at which the health metrics were last computed.
     last_metrics: Time,
-    /// Tickets of the healing and retention proposals in flight.
+    /// Tickets (request ids) of the Raft proposals in flight that healing and retention have made. Their next round
+    /// waits until this is empty.
     healing: BTreeSet<Ticket>,
-    /// The snapshot scheduler's proposals in flight, by Raft ticket.
+    /// The snapshot scheduler's Raft proposals in flight: maps each Raft ticket (request id) to the id under which the
+    /// scheduler expects the outcome.
     job_outputs: BTreeMap<Ticket, Proposal>,
     /// Metric for the duration of the Raft processing passes that had work to do.
     drive_seconds: DurationHistogram,
@@ -586,8 +592,8 @@ impl Driver {
         }
     }
 
-    /// Passes a downloaded Raft snapshot to the node. A failed download is only logged, because the leader offers its
-    /// snapshot again.
+    /// Passes a downloaded Raft snapshot to the Raft node, together with the leader's message (`offer`) that announced
+    /// it. A failed download is only logged, because the leader announces its snapshot again.
     fn install(&mut self, offer: &[u8], received: Result<ReceivedSnapshot, Status>) -> Result<(), NodeError> {
         match received.map(|it| self.node.step_snapshot(offer, it.0, it.1)) {
             Ok(Ok(())) => {}

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 /// A fair queue of pending requests of type `T`, with one FIFO for each caller `K`.
 pub(crate) struct FairQueue<K, T> {
-    /// Pending requests of each caller. An empty queue is kept until its next turn, or a caller that sends one slow
-    /// request at a time would never be charged.
+    /// Pending requests of each caller. A caller's empty queue is kept until its next turn comes up. Otherwise a caller
+    /// that sends one slow request at a time would rejoin as new each time, and never be charged for the time that it
+    /// used.
     queues: BTreeMap<K, VecDeque<T>>,
     /// Callers ordered by the virtual time of their next turn, then by arrival.
     order: BTreeMap<(Duration, u64), K>,

@@ -12,7 +12,8 @@ use crate::limits::{GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX};
 /// The latest report from one export about its guests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestReport {
-    /// Volumes that a VM has plugged in but not yet claimed, each with a description of that VM.
+    /// Volumes that a VM has plugged in as a disk, but that the replicated state does not yet record as used by that
+    /// VM, each with a description of the VM.
     pub(crate) plugged: BTreeMap<VolumeId, String>,
     /// Guests that have exited without a clean shutdown, with their volumes.
     pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,

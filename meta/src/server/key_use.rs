@@ -16,12 +16,14 @@ use crate::state::command::{Command, FinishRotation, NoteKeyUsed};
 /// revokes no key. A new leader restarts all timers.
 #[derive(Debug, Default)]
 pub(crate) struct KeyUse {
-    /// New keys of a rotation that have been used, until that is committed to the state. At most one per principal.
+    /// For each principal whose key is being rotated, the new key if it has been used in a request and that first use
+    /// has not yet been committed to the replicated state.
     used: BTreeMap<String, Fingerprint>,
     /// Key rotations whose new key is in use, with the time at which the old key's grace period began on this leader.
     finishing: BTreeMap<(String, Fingerprint), Time>,
     scanned: Time,
-    /// Time of the last audit event for each pair of reader key and read target.
+    /// For each reader's key and each snapshot or volume that it has read without attaching, the time of the last audit
+    /// event about that access. Used to rate-limit those events.
     probes: BTreeMap<(Fingerprint, ReadTarget), Time>,
 }
 
@@ -30,7 +32,8 @@ pub(crate) struct KeyUse {
 pub(crate) enum ReadTarget {
     /// The volume's current data, read while another client holds it.
     Probe(VolumeId),
-    /// A snapshot of the volume, or the volume's origins if the layer is `None`.
+    /// The volume's snapshot with this layer number or, if the layer is `None`, the snapshots from which the volume was
+    /// cloned.
     Snapshot(VolumeId, Option<Layer>),
 }
 
@@ -52,7 +55,8 @@ impl KeyUse {
         }
     }
 
-    /// Whether the principal `name` has used its new key, and that has yet to be committed.
+    /// Whether the principal `name`, whose key is being rotated, has used its new key, and that first use has yet to be
+    /// committed to the replicated state.
     pub(crate) fn is_pending(&self, name: &str) -> bool {
         self.used.contains_key(name)
     }

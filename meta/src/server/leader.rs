@@ -3,8 +3,8 @@
 //! before it considers any dead.
 //!
 //! `Leader` owns:
-//! - the healing `Observations` (liveness, holders' reports, repair tasks), and each device's latest heartbeat and inventory
-//!   progress;
+//! - the healing `Observations` (liveness, holders' reports, repair tasks), and each device's latest heartbeat and
+//!   inventory progress;
 //! - the snapshot scheduler, retention and backup state, and the streams and callers that wait for them;
 //! - the reports of exports, guests and snapshot readers, and the load statistics;
 //! - the progress of key and root rotations, health problems, and evidence that the replicated state is an old copy.
@@ -12,13 +12,14 @@
 //! Only the driver thread accesses it, and request handlers reach it through `Context`. The driver and the handlers use
 //! it in this order:
 //! 1. `reset` whenever the leader changes.
-//! 2. The `heard_*` methods, as heartbeats and reports arrive. Some return what to request from the node next.
+//! 2. `handle_heartbeat` and the `record_*` methods, as heartbeats and reports arrive. Some return what to request from
+//!    the node next.
 //! 3. Queries such as `unresponsive` and `is_alive`, whose results become arguments of commands or parts of responses.
 //! 4. `due_reports` and the `due` methods of its parts, periodically, for the facts that must be committed to the log.
 //!
 //! Example, a device fails:
-//! 1. Its node's heartbeat has `failed` set. `mark_if_urgent` marks the device as urgent, and `record_device` stores the
-//!    report.
+//! 1. Its node's heartbeat has `failed` set. `mark_if_urgent` marks the device as urgent, and `record_device` stores
+//!    the report.
 //! 2. From then on `unresponsive` includes the device, so new volumes avoid it.
 //! 3. The driver's housekeeping calls `due_reports` and proposes `ReportDevices`.
 //! 4. Once that is applied, healing sees the failed device in the replicated state and replaces its replicas.
@@ -54,7 +55,7 @@ use crate::state::model::{DeviceState, State};
 use crate::state::upgrade::Program;
 use crate::state::watchlist::SweepCursor;
 
-/// A device's latest heartbeat data, and the progress of reading its inventory.
+/// A device's latest heartbeat data, and the leader's progress in reading its inventory (its list of replicas).
 #[derive(Clone, Debug)]
 struct DeviceStatus {
     report: DeviceReport,
@@ -63,9 +64,11 @@ struct DeviceStatus {
     io_engine: String,
     scrub: Option<DeviceScrub>,
     memory: Option<DeviceMemory>,
-    /// The change indicators at the last complete read of the device's inventory, and the time of that read.
+    /// The digest and change counters as of the leader's last complete read of the device's list of replicas, and the
+    /// time of that read. Compared with the current values to decide when to read the list again.
     inventory: Option<(InventoryStamp, Time)>,
-    /// Number of the next expected inventory page, and the change indicators as of the first page.
+    /// Progress of the paged read of the device's list of replicas: the number of the next expected page, and the
+    /// digest and change counters as of the first page.
     pages: (u32, InventoryStamp),
     written: Time,
 }
@@ -76,15 +79,17 @@ struct DeviceStatus {
 pub(crate) struct InventoryStamp {
     /// Digest of the list of replicas on the device.
     pub(crate) digest: u64,
-    /// Counter that increases when the device probably has a replica to drop.
+    /// Counter that increases when a deletion or a membership change has probably left this device with a replica that
+    /// it can drop.
     pub(crate) deletions: u64,
     /// Counter that increases when replicas anywhere in the cluster may have become unneeded.
     pub(crate) releases: u64,
 }
 
 impl InventoryStamp {
-    /// Returns the current change indicators for `device`. In a large cluster a deletion affects few devices, so only
-    /// those are reread promptly.
+    /// Returns the current values of the counters that tell the leader when to reread the list of replicas on `device`;
+    /// `digest` is the device's hash of that list. In a small cluster every deletion counts for every device. In a
+    /// large one, only a device that was removed from a group is reread promptly.
     pub(crate) fn at(device: &DeviceId, digest: u64, state: &State, view: &Observations) -> InventoryStamp {
         let is_small = state.devices().len() <= EAGER_DEVICES_MAX;
         InventoryStamp {
@@ -99,8 +104,8 @@ impl InventoryStamp {
     }
 }
 
-/// Rate limiter for inventory and usage requests to devices. Without it a new leader would receive all devices' lists
-/// at once, and lose its followers while processing them.
+/// Rate limiter for the leader's requests that devices list their replicas and space usage. Without it a new leader
+/// would receive all devices' lists at once, and be too busy to send Raft heartbeats in time.
 #[derive(Debug, Default)]
 pub(crate) struct ListingLimiter {
     busy_until: Time,
@@ -156,8 +161,9 @@ pub(crate) struct Leader {
     /// Devices that report having failed or recovered, while the replicated state still says otherwise.
     urgent: BTreeSet<DeviceId>,
     reports: SweepCursor<DeviceId>,
-    /// Devices for which an operator has requested a scrub that has not started yet, with their scrub pass number at
-    /// the time of the request.
+    /// Devices for which an operator has requested a scrub that has not started yet. The value is the number of the
+    /// device's latest scrub pass at the time of the request; a higher number shows that the requested scrub has
+    /// started.
     requested_scrubs: BTreeMap<DeviceId, u64>,
     pub(crate) members: BTreeMap<u64, SeenMember>,
     /// Host name, version and feature level of this server process.
@@ -263,8 +269,9 @@ impl Leader {
         now.saturating_since(self.heal.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
     }
 
-    /// Records a device's heartbeat `report`. Returns whether its inventory should be requested, given the current
-    /// change indicators `now_is`.
+    /// Records a device's heartbeat `report`. Returns whether the leader should ask for the device's list of replicas,
+    /// which it decides by comparing `now_is` (the list's digest and the change counters) with their values at the last
+    /// read.
     pub(crate) fn record_device(&mut self, report: DeviceReport, now_is: InventoryStamp, now: Time) -> bool {
         let count = self.devices.len();
         let device = self.devices.entry(report.id).or_insert_with(|| DeviceStatus {
@@ -356,8 +363,8 @@ impl Leader {
             .map_or(WriteCache::Unspecified, |device| device.write_cache)
     }
 
-    /// Records the receipt of one page of a device's inventory. Out-of-order pages still get a response, but do not
-    /// count towards a complete read.
+    /// Records the receipt of one page of a device's inventory (its list of replicas). Pages that arrive out of order
+    /// do not count towards a complete read of the inventory.
     pub(crate) fn record_inventory(
         &mut self,
         device: DeviceId,
@@ -388,7 +395,8 @@ impl Leader {
         }
     }
 
-    /// Schedules a later reread of the inventory of `device`, which has to keep some unneeded replicas for now.
+    /// Schedules a later reread of the list of replicas on `device`. Called when the device has a replica that its
+    /// group no longer lists but that it may not drop yet, so that the leader checks that replica again.
     pub(crate) fn schedule_inventory(&mut self, device: &DeviceId) {
         if let Some(device) = self.devices.get_mut(device) {
             // The real counter never reaches this value, so it always appears to have changed.
@@ -462,8 +470,8 @@ impl Leader {
         unresponsive.map(|(id, ..)| *id).collect()
     }
 
-    /// Marks `report` for immediate logging if it says that the device has failed or recovered, and the state says
-    /// otherwise.
+    /// Marks a device's heartbeat `report` to be committed to the Raft log immediately if it says that the device has
+    /// failed or recovered, and the replicated state says otherwise.
     pub(crate) fn mark_if_urgent(&mut self, report: &DeviceReport, state: &State) {
         let before = if report.failed {
             DeviceState::Active

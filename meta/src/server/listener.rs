@@ -150,8 +150,8 @@ impl Socket {
         }
     }
 
-    /// Lifts the limits for unauthenticated peers from this connection. It then stays open as long as the peer's key
-    /// and its issuing root are valid.
+    /// Lifts the limits for unauthenticated peers from this connection. It then stays open as long as the peer's key is
+    /// not revoked and the root key that signed its certificate is trusted. Fails if there are too many connections.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
         let key = peer.fingerprint;
         let mut places = lock(&self.slots);

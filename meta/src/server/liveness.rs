@@ -11,8 +11,8 @@ use crate::api::status::is_full;
 use crate::limits::{FIRST_REPORTS_MS, NODE_SILENCE_MS};
 
 impl Context<'_> {
-    /// Whether this server cannot yet judge the cluster's health. Always true on a follower; on a new leader it lasts
-    /// at most 5 s.
+    /// Whether this server cannot yet judge the cluster's health, because it has not heard from all servers, nodes and
+    /// clients. Always true on a follower; true on a new leader for at most 5 s.
     pub(crate) fn is_anything_unknown(&self) -> bool {
         let state = self.state;
         let watchlist = self.state.watchlist();
@@ -71,8 +71,8 @@ impl Context<'_> {
 
     /// Whether the replica of `group` on `device` is reachable, accepts writes and lacks no blocks.
     ///
-    /// A replica that has not been compared counts if its device has free space, because the next holder fills it from
-    /// the other replicas that it seals.
+    /// If it is unknown whether the replica lacks blocks, because no holder has compared it with the others, it counts
+    /// as healthy unless its device is full: the next client to attach the volume will copy any missing blocks to it.
     pub(crate) fn is_replica_healthy(&self, group: GroupId, device: &DeviceId) -> bool {
         let has_failed = self.leader.report(device).is_some_and(|report| report.failed);
         let may_be_stuck = self.is_unchecked(group.volume) && to_device(device, self).as_ref().is_some_and(is_full);

@@ -102,7 +102,8 @@ pub enum MetaError {
 }
 
 impl MetaError {
-    /// Whether the error is a feature level mismatch, so that a different version of Cairn must run on this host.
+    /// Whether the error means that this binary does not support the cluster's feature level (the version of its data
+    /// formats), so that a different version of Cairn must run on this host.
     pub fn needs_other_version(&self) -> bool {
         matches!(
             self,
@@ -270,8 +271,8 @@ fn check_address(address: &str) -> Result<(), MetaError> {
     )))
 }
 
-/// Returns the address at which other processes reach this server. `liveness` is the address recorded in the replicated
-/// state.
+/// Returns the address at which other processes reach this server. `known` is the address recorded in the replicated
+/// state, used if the configuration gives no specific one.
 fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
     let local = listener
         .local_addr()
@@ -340,8 +341,8 @@ fn new_directory(id: u64) -> Result<Identity, MetaError> {
     Ok(Identity { id, directory })
 }
 
-/// Exchanges cluster incarnations with the servers at `others`, so that any server from before a metadata recovery
-/// stops serving.
+/// Exchanges cluster incarnation numbers, which every metadata recovery raises, with the servers at `others`. Any
+/// server left over from before a recovery thereby learns that it is superseded, and stops serving.
 async fn exchange_incarnations(others: Vec<String>, local: LocalMember, handle: Handle) {
     handle
         .succession

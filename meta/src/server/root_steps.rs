@@ -19,7 +19,7 @@ pub(crate) struct RootSteps {
     pub(crate) members: BTreeMap<u64, RootStep>,
     pub(crate) nodes: BTreeMap<NodeId, RootStep>,
     clients: BTreeMap<(ClientId, String), RootStep>,
-    /// Size of `clients` at which entries for departed clients are next removed.
+    /// Number of entries in `clients` at which the entries of clients that have disconnected are next removed.
     prune_at: usize,
     scanned: Time,
 }
@@ -39,8 +39,9 @@ impl Context<'_> {
         steps.clients.insert(client, step);
     }
 
-    /// Returns the current step of the root key rotation, and the processes and credentials that have not reached it.
-    /// Ignores the credentials and nodes in `without`. `None` if no rotation is in progress.
+    /// Returns the current step of the rotation of the cluster's root key, and the processes and credentials that have
+    /// not reached that step and so block the rotation. Ignores the credentials and nodes named in `without`. `None` if
+    /// no rotation is in progress.
     pub(crate) fn root_rotation(&self, without: &[String]) -> Option<RootRotation> {
         let state = self.state;
         let steps = &self.leader.root_steps;
@@ -83,8 +84,9 @@ impl Context<'_> {
         })
     }
 
-    /// Returns the command that ends step 1 of a root key rotation, once all processes and credentials have reached it.
-    /// Step 2 is ended by the operator.
+    /// Returns the command that ends step 1 of a root key rotation (distributing the new root, while the old one still
+    /// signs) once all processes and credentials have reached that step. Step 2, in which the new root signs, is ended
+    /// by the operator.
     pub(crate) fn due_root_step(&mut self) -> Option<EndRootStep> {
         let change = self
             .state

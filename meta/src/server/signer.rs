@@ -19,13 +19,14 @@ pub(crate) struct Signer {
 
 struct SignerState {
     files: watch::Receiver<Credential>,
-    /// The last usable credential file. `history` is the root key history that it was last combined with.
+    /// The most recent version of the server's credential file that contained a usable cluster key.
     file: Credential,
     history: RootHistory,
     authority: Arc<Authority>,
 }
 
-/// Returns `file` adjusted to `history`: with the currently trusted roots, and with the cluster key that should sign.
+/// Returns the credential `file` adjusted to `history`, the replicated record of root key rotations: with the root keys
+/// that are currently trusted, and with the cluster key (old or new) that should sign at the current rotation step.
 /// `None` if the file has no trusted cluster key.
 pub(crate) fn effective_credential(file: &Credential, history: &RootHistory) -> Option<Credential> {
     let change = history.change.as_ref();
@@ -78,7 +79,8 @@ impl Signer {
         lock(&self.current).authority.clone()
     }
 
-    /// Returns a consistent snapshot of the signing root, all trusted roots, and their certificates.
+    /// Returns, as one consistent snapshot, the root key that currently signs, all trusted root keys, and their
+    /// certificates. There are two roots during a root key rotation.
     pub(crate) fn roots(&self) -> (Arc<Authority>, Roots, Vec<Vec<u8>>) {
         let now = lock(&self.current);
         let authority = now.authority.clone();
@@ -89,8 +91,8 @@ impl Signer {
         (authority, roots, certificates)
     }
 
-    /// Returns the root key rotation step that this server has reached. That is no step at all until it has the new
-    /// cluster key.
+    /// Returns the step of the root key rotation that this server has reached. Returns the default value (no step
+    /// reached) while its credential file lacks the new cluster key.
     pub(crate) fn step(&self) -> RootStep {
         let now = lock(&self.current);
         let key = self.identity().key();
@@ -102,8 +104,8 @@ impl Signer {
         }
     }
 
-    /// Updates the signer from `history` and the credential file. Returns whether the trusted roots or the signing root
-    /// have changed.
+    /// Updates the signing and trusted root keys from `history` (the replicated record of root key rotations) and from
+    /// the credential file. Returns whether either has changed.
     pub(crate) fn follow(&self, history: &RootHistory) -> bool {
         let mut now = lock(&self.current);
         if now.history == *history && !now.files.has_changed().unwrap_or(false) {

@@ -1,12 +1,13 @@
 //! Detects that this server is running on an old copy of its directory, as after a restore or the rollback of a VM.
 //!
 //! Such a state would reissue ids and generations. A new volume would read another volume's data, and a holder's writes
-//! would lose against older ones. Only a recovery repairs that, so the server rejects such requests and reports the
-//! reason.
+//! would lose against older ones. Only a metadata recovery repairs that, so the server rejects such requests and
+//! reports the reason.
 //!
-//! A node may lie (rule T1), so a later id, epoch or table counts only with the root's signature. One such proof shows
-//! that the state is old, and from then on all group members are trusted. Devices keep no signature for a generation,
-//! so a later one counts until the other members refute it.
+//! A node may lie (rule T1), so its claim of a later volume id, epoch or snapshot table counts only if the cluster's
+//! root key has signed it. One such proof shows that the state is old, and from then on the claims of all group members
+//! are trusted. Devices keep no signature for a generation, so a claim of a later one counts until the other members
+//! refute it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,13 +28,15 @@ use crate::state::{Refusal, State};
 pub(crate) struct Evidence {
     /// Devices that have a volume with a higher id than this state has ever issued.
     later_ids: BTreeSet<DeviceId>,
-    /// For each device, the volumes for which it has a higher generation, epoch or snapshot table than this state.
+    /// For each device, the volumes for which it reports a later generation, group epoch or revision of the snapshot
+    /// list than the replicated state has.
     later_changes: BTreeMap<DeviceId, BTreeMap<VolumeId, Claim>>,
-    /// Devices that have presented a later group configuration or snapshot table signed by the root key.
+    /// Devices that have proved that the replicated state is an old copy, by presenting a later group configuration or
+    /// snapshot list that the cluster's root key has signed.
     proven: BTreeSet<DeviceId>,
     /// Nodes that have registered with this leader.
     registered: BTreeSet<NodeId>,
-    /// Devices whose complete inventory has been compared with the state.
+    /// Devices whose complete list of replicas has been checked for information newer than the replicated state.
     compared: BTreeSet<DeviceId>,
 }
 
@@ -58,8 +61,9 @@ impl Evidence {
         self.later_ids.extend(later.map(|(device, _)| device));
     }
 
-    /// Rejects a heartbeat that reports a never-issued volume `id`, unless the node has registered with this leader.
-    /// Only a registration can carry the proof.
+    /// Rejects a heartbeat from `node` that reports a volume `id` which the replicated state has never issued, unless
+    /// the node has already registered with this leader. The error makes the node register again, and only a
+    /// registration carries the signed proof that the volume exists and the state is an old copy.
     pub(crate) fn check_proof_requested(&self, state: &State, node: NodeId, id: u64) -> Result<(), Refusal> {
         if id <= state.last_volume || self.registered.contains(&node) {
             return Ok(());
@@ -74,9 +78,10 @@ impl Evidence {
         }
     }
 
-    /// Compares one inventory page with `state`, which must have been read after the page was listed. `signed` is the
-    /// root-signed part of the page's proof. Returns a volume id if the page must be resent with a proof for that
-    /// volume.
+    /// Checks one page of a device's list of replicas for information newer than `state`, which would show that `state`
+    /// is an old copy. `state` must have been read after the device listed the page. `signed` is the proof sent with
+    /// the page, reduced to what the root key has signed. Returns a volume id if the device must resend the page with a
+    /// proof for that volume.
     pub(crate) fn record_inventory(
         &mut self,
         state: &State,
@@ -145,14 +150,16 @@ fn claim_of(state: &State, device: &DeviceId, held: &HeldGroup) -> Option<Claim>
     (claim.generation || claim.epoch_or_table).then_some(claim)
 }
 
-/// Whether a device's snapshot table is newer than the state's. If so, the next holder would send the old table, and
-/// the devices would free the later snapshots.
+/// Whether a device's snapshot table (its list of the volume's snapshots), with this `revision` and `generation`, is
+/// newer than the one in the replicated state. If so, the volume's next holder would send the devices the old table,
+/// and they would free the data of the later snapshots.
 fn is_later_table(volume: &Volume, revision: u32, generation: u32) -> bool {
     revision > volume.history.table.revision().0 && generation >= volume.generation_floor
 }
 
-/// Whether `signed` proves that the state is an old copy. Records signed before a recovery prove nothing, because a
-/// node can keep them.
+/// Whether `signed`, a device's report signed by the root key, has a later group configuration or snapshot list than
+/// the replicated state, which proves that the state is an old copy. Records signed before a metadata recovery do not
+/// count, because a node could have kept them to replay later.
 fn is_proof(state: &State, signed: &VolumeReport) -> bool {
     let has_later_epoch = signed.groups.iter().any(|(index, config)| {
         let known = state.groups().get(&GroupId {

@@ -1,5 +1,6 @@
-//! Tracks which incarnation of the cluster this server belongs to, and whether a metadata recovery has superseded it
-//! with a later one (rule M1). An incarnation is proved by a signed *card*.
+//! Tracks which incarnation of the cluster this server belongs to, and whether a later one has superseded it (rule M1).
+//! Each recovery of lost metadata starts a new incarnation with a higher number. A process proves an incarnation with a
+//! *card*: a record of that number and the servers' addresses, signed by the cluster's root key.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -18,14 +19,15 @@ use crate::server::lock;
 use crate::server::signer::Signer;
 use crate::state::{Refusal, State};
 
-/// Name of the file that stores the signed card of a later cluster incarnation, so that a superseded server stays
-/// superseded after a restart.
+/// Name of the file in which a server stores the signed proof that the cluster's metadata has since been recovered on
+/// other servers, so that it keeps refusing to serve after a restart.
 const FILE: &str = "superseded";
 const MAGIC: &[u8; 8] = b"CAIRNOLD";
 const FORMAT: u16 = 1;
 
-/// This server's cluster incarnation, signer and feature level. Shared by the driver thread, the gRPC services and the
-/// Raft transport.
+/// This server's cluster incarnation (a number that each metadata recovery raises), any proof that a later incarnation
+/// has superseded it, its signing keys, and the cluster's feature level. Shared by the driver thread, the gRPC services
+/// and the Raft transport.
 pub(crate) struct Succession {
     dir: PathBuf,
     pub(crate) signer: Signer,
@@ -35,9 +37,11 @@ pub(crate) struct Succession {
 }
 
 struct Cards {
-    /// Signed card of this server's cluster incarnation. `None` until the server has joined.
+    /// Signed record (card) of the cluster incarnation to which this server belongs; each metadata recovery starts a
+    /// new incarnation. `None` until the server has joined.
     own: Option<IncarnationCard>,
-    /// The highest incarnation card that any peer has presented, if it is later than `own`.
+    /// Signed record (card) of the highest cluster incarnation that any peer has presented, if that is later than
+    /// `own`. It proves that a metadata recovery has superseded this server.
     later: Option<IncarnationCard>,
 }
 
@@ -62,7 +66,8 @@ impl Succession {
         Ok(succession)
     }
 
-    /// Updates the signing root, this server's incarnation card and the cached flags from `state`.
+    /// Updates, from `state`, the root key with which this server signs, the signed record (card) of its cluster
+    /// incarnation, and the cached feature level and recovery flag.
     pub(crate) fn follow(&self, state: &State) {
         self.is_recovering.store(state.is_recovering(), Ordering::Relaxed);
         self.level.store(state.feature_level().0, Ordering::Relaxed);
@@ -88,8 +93,9 @@ impl Succession {
         }
     }
 
-    /// Records an incarnation card that a peer has presented. Ignores a card that is forged or not newer than the known
-    /// ones.
+    /// Records the `card` that a peer has presented: a signed record of a cluster incarnation, the number that each
+    /// metadata recovery raises. A later incarnation than this server's own marks this server as superseded. Ignores a
+    /// card that is forged or not newer than the known ones.
     pub(crate) fn record_card(&self, card: Option<IncarnationCard>) {
         let mut cards = lock(&self.cards);
         let highest = cards.highest().map(IncarnationCard::incarnation);
@@ -109,8 +115,9 @@ impl Succession {
         self.announce();
     }
 
-    /// Presents this server's incarnation card at all addresses of `client`, and records any later card in the
-    /// responses.
+    /// Sends the signed record (card) of this server's cluster incarnation to all addresses of `client`, and records
+    /// any later one in the responses. Whichever side predates a metadata recovery thereby learns that it is
+    /// superseded.
     pub(crate) async fn compare(&self, client: &MetaClient) {
         if let Some(card) = self.card() {
             client.observe_incarnation(card);
@@ -127,24 +134,27 @@ impl Succession {
         }
     }
 
-    /// Returns the card of this server's cluster incarnation. A server that has not joined yet returns the highest card
-    /// it has seen.
+    /// Returns the signed record (card) of this server's cluster incarnation, the number that each metadata recovery
+    /// raises. A server that has not joined yet returns the highest one that it has seen.
     pub(crate) fn card(&self) -> Option<IncarnationCard> {
         let cards = lock(&self.cards);
         cards.own.as_ref().or(cards.later.as_ref()).cloned()
     }
 
-    /// Returns [`card`](Self::card) encoded for a response, or an empty vector if there is none.
+    /// Returns the signed record of this server's cluster incarnation ([`card`](Self::card)) encoded for a response, or
+    /// an empty vector if there is none.
     pub(crate) fn card_bytes(&self) -> Vec<u8> {
         self.card().map(|card| card.to_bytes()).unwrap_or_default()
     }
 
-    /// Returns the cluster incarnation number from [`card`](Self::card).
+    /// Returns this server's cluster incarnation, the number that each metadata recovery raises, as recorded in
+    /// [`card`](Self::card).
     pub(crate) fn incarnation(&self) -> ClusterIncarnation {
         self.card().map(|card| card.incarnation()).unwrap_or_default()
     }
 
-    /// The cluster's feature level, as far as this server has applied the log.
+    /// Returns the cluster's feature level (the version of its data and wire formats), as of the last log entry that
+    /// this server has applied.
     pub(crate) fn level(&self) -> Level {
         Level(self.level.load(Ordering::Relaxed))
     }
@@ -158,7 +168,8 @@ impl Succession {
         cards.own.is_some() && cards.later.is_some()
     }
 
-    /// Fails once a recovery has superseded this server. The error includes the addresses of the new servers.
+    /// Fails once this server is superseded, because the cluster's metadata has since been recovered on other servers.
+    /// The error includes the addresses of the new servers.
     pub(crate) fn check(&self) -> Result<(), Status> {
         match &*lock(&self.cards) {
             Cards {
@@ -169,7 +180,8 @@ impl Succession {
         }
     }
 
-    /// Rejects a Raft message from another cluster incarnation, whose terms and indexes are unrelated.
+    /// Rejects a Raft message whose sender's cluster incarnation, `theirs`, differs from this server's. Each metadata
+    /// recovery starts a new incarnation with a new Raft log, so the sender's terms and indexes would be unrelated.
     pub(crate) fn check_member(&self, theirs: ClusterIncarnation) -> Result<(), Status> {
         self.check()?;
         match lock(&self.cards).highest() {

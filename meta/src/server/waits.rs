@@ -17,7 +17,8 @@ use crate::limits::{WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, NoteWaits};
 
-/// Maximum number of volumes whose blocked guest is reported as a separate problem.
+/// Maximum number of volumes with blocked guest I/O that each get their own health problem in the cluster status. One
+/// more problem counts the rest.
 const PROBLEMS_MAX: usize = 10;
 
 /// The latest reports of guests with blocked I/O, by volume. Contains only volumes that existed when they were
@@ -31,8 +32,8 @@ pub(crate) struct Waits {
 }
 
 impl Waits {
-    /// Returns a command that logs events about newly blocked guests, if one is due. Rate-limited, so that an outage of
-    /// thousands of volumes does not push out all other events.
+    /// Returns a command that records cluster events about guests whose I/O has newly become blocked, if one is due.
+    /// Rate-limited, so that an outage of thousands of volumes does not push out all other events.
     pub(crate) fn due(&mut self, now: Time, unix_ms: u64) -> Option<Command> {
         self.reports.retain(|_, (_, at)| is_fresh(*at, now));
         if self.pending_events.volumes.is_empty() || now < self.events_at {
@@ -43,7 +44,7 @@ impl Waits {
         Some(std::mem::take(&mut self.pending_events).into())
     }
 
-    /// Returns the number of blocked guests and the duration of the longest wait.
+    /// Returns the number of guests whose I/O is blocked, and the longest time for which one has been waiting.
     pub(crate) fn totals(&self) -> (usize, Duration) {
         let longest = self.reports.values().map(|(report, _)| report.waited_ms).max();
         (self.reports.len(), Duration::from_millis(longest.unwrap_or(0)))
@@ -72,7 +73,7 @@ pub(crate) fn record_report(world: &mut Context<'_>, access: &Access, report: Wa
     }
 }
 
-/// Returns the reason and duration of the wait if the guest of volume `id` is blocked.
+/// Returns why and for how long the I/O of the guest of volume `id` has been blocked, or `None` if it is not blocked.
 pub(crate) fn of_volume(world: &Context<'_>, id: VolumeId) -> Option<GuestWait> {
     let (report, _) = world
         .leader
@@ -120,8 +121,8 @@ pub(crate) fn all(world: &Context<'_>, access: &Access) -> Vec<GuestWait> {
     waits
 }
 
-/// Converts the first `PROBLEMS_MAX` of `waits` to health problems, plus one that counts the rest. Skips guests blocked
-/// by their tenant's quota, which `tenant-full` covers.
+/// Converts the first `PROBLEMS_MAX` of `waits` (guests whose I/O is blocked) to health problems, plus one that counts
+/// the rest. Skips guests blocked by their tenant's quota, which the problem `tenant-full` covers.
 pub(crate) fn problems(world: &Context<'_>, waits: &[GuestWait]) -> Vec<Problem> {
     let is_at_quota = |wait: &GuestWait| {
         let volume = world.state.volumes().get(&VolumeId(wait.volume_id));

@@ -18,14 +18,14 @@ use crate::state::history::{ClosedHead, NewSnapshot};
 pub(super) struct Attempt {
     parts: Vec<Part>,
     phase: Phase,
-    /// Time at which tasks are resent to the holders that have not responded.
+    /// Time at which the current step of the snapshot is resent to the holders that have not responded.
     repeat_at: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Holders that will have to pause writes first confirm that they are alive, so that the others do not pause for a
-    /// dead one.
+    /// First phase of a multi-volume snapshot: the holders that will have to pause writes confirm that they are alive,
+    /// so that the others do not pause while waiting for a dead one.
     Preparing,
     Closing,
     Resuming,
@@ -42,16 +42,17 @@ struct Part {
     size_bytes: u64,
     hold: Option<Duration>,
     number: Option<Layer>,
-    /// The most advanced response received from the volume's holder.
+    /// The furthest stage of this snapshot attempt that the volume's holder has reported. Responses may arrive out of
+    /// order, so an earlier stage never replaces it.
     reply: Option<Reply>,
 }
 
-/// The next thing that a snapshot attempt needs from its job.
+/// The result of advancing a snapshot attempt: the action that the job which owns the attempt must take next.
 pub(super) enum NextStep {
     Wait,
     Number(NumberLayers),
     Commit(Vec<NewSnapshot>),
-    /// A volume's holder has changed or has abandoned the attempt, so a new attempt is needed.
+    /// A volume's holder has changed or has abandoned the snapshot attempt, so a new attempt is needed.
     Restart,
     /// A holder resumed writes before it was told to, so the snapshots would not be of a single point in time.
     ResumedEarly,
@@ -59,8 +60,8 @@ pub(super) enum NextStep {
 }
 
 impl Attempt {
-    /// Starts an attempt to snapshot the volumes in `names`, pausing writes for at most `hold`. Each volume must have a
-    /// holder, or be detached with equal replicas.
+    /// Starts an attempt to snapshot the volumes in `names` at one point in time, pausing writes for at most `hold`.
+    /// Each volume must have a holder, or be detached with all its replicas known to be identical.
     pub(super) fn new(state: &State, names: &[(VolumeId, String)], hold: Duration) -> Attempt {
         // Only guests write. With just one, its cut defines the point in time, so no pause is needed.
         let guests = names
@@ -92,7 +93,8 @@ impl Attempt {
         self.parts.iter().map(|part| part.volume)
     }
 
-    /// Returns a volume whose holder has not yet responded in the current phase.
+    /// Returns a volume whose holder has not yet responded in the current phase of the snapshot attempt, or `None` if
+    /// all have.
     pub(super) fn awaited(&self) -> Option<VolumeId> {
         self.parts
             .iter()
@@ -172,7 +174,7 @@ impl Attempt {
 }
 
 impl Part {
-    /// Returns the task that this volume's holder has yet to complete in `phase`, if any.
+    /// Returns the step that this volume's holder has yet to complete in `phase` of the snapshot attempt, if any.
     fn step(&self, phase: Phase) -> Option<Step> {
         match (phase, self.reply) {
             _ if !self.is_held => None,
@@ -222,7 +224,8 @@ impl Part {
     }
 }
 
-/// Orders a holder's responses by progress, because they may arrive out of order.
+/// Returns a rank that orders a holder's responses by how far the snapshot attempt has progressed, because they may
+/// arrive out of order.
 fn rank(reply: Reply) -> u8 {
     match reply {
         Reply::Prepared => 0,
@@ -232,8 +235,9 @@ fn rank(reply: Reply) -> u8 {
     }
 }
 
-/// Implements a deliberately injected bug for tests: reuses the layer numbers of an uncommitted attempt. Returns `None`
-/// unless that bug is enabled.
+/// Implements a deliberately injected bug for tests: returns the layer numbers (snapshot sequence numbers) of an
+/// earlier, uncommitted snapshot attempt for reuse, although each attempt needs new ones. Returns `None` unless that
+/// bug is enabled.
 fn reused_numbers(turn: &StepContext<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
     let unused = |(id, _): &(VolumeId, Generation)| {
         let volume = &turn.state.volumes()[id];

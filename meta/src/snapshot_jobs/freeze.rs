@@ -1,8 +1,9 @@
 //! Orders hosts to freeze their guests' file systems during a snapshot attempt.
 //!
 //! 1. The leader never has to thaw a guest. A host thaws it when its order disappears, and in any case after 10 s.
-//! 2. A snapshot counts as frozen only if the host confirms, after the cut, that the guest was still frozen. *Why:* The
-//!    guest is frozen. The cut is late. The host thaws on its timeout, and the guest writes before the cut.
+//! 2. A snapshot counts as frozen only if the host confirms, after the snapshot's cut (the point that fixes its
+//!    content), that the guest was still frozen. Otherwise: the guest is frozen, but the cut is late. The host thaws on
+//!    its timeout, and the guest writes before the cut.
 //! 3. A guest that cannot be frozen still gets its snapshot, which records the reason.
 
 use std::collections::BTreeMap;
@@ -20,7 +21,8 @@ use crate::state::history::RequestId;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum FreezeResponse {
     Frozen,
-    /// The guest stayed frozen until the leader ordered the thaw.
+    /// The guest's file systems stayed frozen until the leader ordered the thaw, so they were frozen when the snapshot
+    /// was taken.
     Thawed,
     Failed(String),
 }
@@ -28,8 +30,8 @@ pub(crate) enum FreezeResponse {
 /// An order to a host to freeze, and later thaw, one guest's file systems.
 #[derive(Debug)]
 pub(crate) struct FreezeOrder {
-    /// Unique id of the order. A new leader generates a different id for the same request, so old responses are
-    /// ignored.
+    /// Unique id of this order to freeze a guest's file systems. A new leader generates a different id for the same
+    /// snapshot request, so responses to the old leader's order are ignored.
     pub(crate) id: String,
     /// Principal of the volume's holder. Only this principal receives the order or may respond to it.
     pub(crate) principal: String,
@@ -55,12 +57,13 @@ impl FreezeOrder {
     }
 }
 
-/// The freeze orders of one snapshot request. Each guest is frozen only once, however many attempts follow.
+/// The orders to freeze guests' file systems for one snapshot request. Each guest is frozen only once, however many
+/// attempts the snapshot takes.
 #[derive(Debug)]
 pub(super) struct Freeze {
     orders: Vec<FreezeOrder>,
     without_order: BTreeMap<VolumeId, String>,
-    /// Deadline for the hosts' responses.
+    /// Deadline for the hosts to report that they have frozen, or later thawed, their guests' file systems.
     until: Time,
 }
 
@@ -105,8 +108,8 @@ impl Freeze {
         self.orders.iter_mut().filter(|order| order.is_open())
     }
 
-    /// Whether a host's response is still outstanding. Once the deadline has passed, marks the unanswered orders as
-    /// failed.
+    /// Whether any host has yet to respond to an order to freeze or thaw a guest's file systems. Once the deadline has
+    /// passed, marks the unanswered orders as failed.
     pub(super) fn is_waiting(&mut self, now: Time) -> bool {
         let is_late = now >= self.until;
         let mut outstanding = self
@@ -120,8 +123,9 @@ impl Freeze {
         outstanding.next().is_some()
     }
 
-    /// Orders the hosts to thaw their guests; call it once all cuts are made. Returns the volumes that were not frozen,
-    /// with the reasons, or `None` while responses are outstanding.
+    /// Orders the hosts to thaw their guests' file systems. Call it once the content of every volume's snapshot is
+    /// fixed. Returns the volumes whose file systems were not frozen, with the reasons, or `None` while responses are
+    /// outstanding.
     pub(super) fn thaw(&mut self, state: &State, now: Time) -> Option<BTreeMap<VolumeId, String>> {
         for order in self.orders.iter_mut().filter(|order| !order.thaws) {
             (order.thaws, self.until) = (true, now + Duration::from_millis(FREEZE_RESPONSE_MS));
@@ -142,8 +146,8 @@ impl Freeze {
         Some(unfrozen)
     }
 
-    /// Handles a failed snapshot attempt. Marks already thawed guests as not frozen, because the next attempt makes new
-    /// cuts.
+    /// Handles a failed snapshot attempt. Marks guests that were already told to thaw as not frozen, because the next
+    /// attempt will capture their volumes at a later point, when their file systems are running again.
     pub(super) fn attempt_ended(&mut self) {
         for order in &mut self.orders {
             if order.thaws && !matches!(order.response, Some(FreezeResponse::Failed(_))) {

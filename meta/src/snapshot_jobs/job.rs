@@ -25,16 +25,19 @@ pub(super) struct Job {
     pub(super) proposal: Option<Proposal>,
     /// Outcome of the last proposal, stored until the next step processes it.
     pub(super) outcome: Option<Result<Outcome, Refusal>>,
-    /// Whether the proposal in flight is the one that completes the request.
+    /// Whether the Raft proposal in flight is the final one, which commits the snapshots or the rollback.
     commits: bool,
     began: Time,
-    /// Time at which to check the volumes again while no attempt is in progress.
+    /// Earliest time at which the job next checks whether its volumes are ready for a new snapshot attempt or for the
+    /// rollback.
     due: Time,
     attempt: Option<Attempt>,
     pub(super) freeze: Option<Freeze>,
-    /// Number of attempts that have failed because a holder resumed writes too early.
+    /// Number of attempts at a multi-volume snapshot that have failed because a holder's write pause timed out before
+    /// all the others had paused. Selects the next, longer pause from `HOLD_BACK_MS`.
     early_resumes: usize,
-    /// A volume that the job is waiting for: it must get a live holder, or be released with equal replicas.
+    /// A volume that blocks this snapshot or rollback job until it gets a live holder, or is released with all its
+    /// replicas known to be identical.
     awaited: Option<VolumeId>,
     end: Option<Result<(), Refusal>>,
 }
@@ -119,7 +122,8 @@ impl Job {
         }
     }
 
-    /// Processes the last outcome, and starts or continues an attempt. Returns whether the request is complete.
+    /// Processes the outcome of the job's last Raft proposal, and starts or continues an attempt at the snapshot or
+    /// rollback. Returns whether the request is complete.
     fn advance(&mut self, turn: &mut StepContext<'_>) -> Result<bool, Refusal> {
         match (self.outcome.take(), std::mem::take(&mut self.commits)) {
             (Some(Ok(_)), true) => return Ok(true),

@@ -1,11 +1,13 @@
 //! The snapshot scheduler, with which the leader takes snapshots and rolls volumes back. It sends tasks to holders,
 //! requests repair workers and proposes commands. This module does no I/O.
 //!
-//! Nothing here is durable. A caller repeats its request (a `JobRequest`) until it gets a result, so a new leader simply
-//! starts over. The state machine validates each command. Safety depends on this module in only two points:
+//! Nothing here is durable. A caller repeats its request (a `JobRequest`) until it gets a result, so a new leader
+//! simply starts over. The state machine validates each command. Safety depends on this module in only two points:
 //!
-//! 1. A layer number is given to only one holder, for only one attempt (rule V11).
-//! 2. No holder receives [`Step::Resume`] before all holders of the attempt have closed their heads.
+//! 1. A layer number, which labels the writes that follow a snapshot, is given to only one holder, for only one attempt
+//!    (rule V11).
+//! 2. In a snapshot of several volumes, no holder is told to resume writes ([`Step::Resume`]) before all holders have
+//!    paused writes and fixed their snapshot's content.
 
 mod attempt;
 mod freeze;
@@ -76,13 +78,15 @@ pub enum Action {
         /// The command to propose to Raft.
         command: Command,
     },
-    /// Send a task to a volume's holder. Delivery is best effort.
+    /// Send a task (a step of taking a snapshot, or a change notification) to a volume's holder. Delivery is best
+    /// effort.
     SendTask {
         /// Client id of the holder's process.
         client: ClientId,
         /// Name of the holder's principal.
         principal: String,
-        /// The snapshot task to send.
+        /// The instruction for the volume's holder: a step of taking a snapshot, or a notification that the volume has
+        /// changed.
         task: Task,
     },
     /// Wake the callers that are waiting for the request with this id, which has ended.
@@ -98,7 +102,7 @@ pub enum Action {
 /// - `submit`: a caller submits or polls a request.
 /// - `handle_response`: a holder responds to a task.
 /// - `applied`: a proposed command has an outcome.
-/// - `freeze_orders`: an export fetches its orders to freeze guests, and records its responses.
+/// - `freeze_orders`: an export fetches its orders to freeze guests' file systems, and records its responses.
 /// - `reset`: the leader has changed.
 ///
 /// The driver calls `step` after inputs and on each tick, and carries out the returned actions: propose a command, send
@@ -107,9 +111,12 @@ pub enum Action {
 /// Example, one snapshot of two volumes that guests are writing:
 /// 1. `submit` creates the job and returns `Progress::Waiting`.
 /// 2. `step` sends `Step::Prepare` to both holders, to check that they are alive.
-/// 3. When both have responded, it proposes `NumberLayers`, which allocates a new layer number for each volume.
-/// 4. It sends `Step::Close`. Each holder closes its volume's head and pauses writes.
-/// 5. When both have closed, it sends `Step::Resume`. The holders resume writes and respond `Ready` with their cuts.
+/// 3. When both have responded, it proposes `NumberLayers`, which allocates for each volume the layer number that will
+///    label its writes after the snapshot.
+/// 4. It sends `Step::Close`. Each holder pauses writes and closes its volume's head (the writable state), which
+///    becomes the snapshot.
+/// 5. When both have closed, it sends `Step::Resume`. The holders resume writes and respond `Ready` with their cuts,
+///    the last write versions that the snapshots include.
 /// 6. It proposes `CreateSnapshots`. Once that is applied, it emits `Action::Ended`, and the next `submit` returns
 ///    `Progress::Done`.
 ///
@@ -118,7 +125,8 @@ pub enum Action {
 pub struct SnapshotJobs {
     jobs: BTreeMap<RequestId, Job>,
     last_proposal: Proposal,
-    /// Id of the last cluster event that has been checked for changes that holders need to know.
+    /// Id of the last cluster event that the scheduler has checked for volume changes, such as a new or deleted
+    /// snapshot, of which the volume's holder must be notified.
     last_event: u64,
     /// Volumes whose holder must be notified of a change, with the time of the next notification and the number sent so
     /// far.
@@ -130,7 +138,8 @@ struct StepContext<'a> {
     state: &'a State,
     observations: &'a mut Observations,
     now: Time,
-    /// Volumes with a snapshot attempt in progress. A second attempt's new layer number would abort the first.
+    /// Volumes with a snapshot attempt in progress. No second attempt may start on them, because the new layer number
+    /// (snapshot sequence number) that it would allocate would abort the first.
     busy: BTreeSet<VolumeId>,
     last_proposal: &'a mut Proposal,
     actions: Vec<Action>,
@@ -198,8 +207,8 @@ impl SnapshotJobs {
         progress
     }
 
-    /// Processes a holder's response to a task. The caller must have checked that it comes from the principal that
-    /// holds the volume.
+    /// Processes a holder's response to a step of taking a snapshot. The caller must have checked that it comes from
+    /// the principal that holds the volume.
     pub fn handle_response(&mut self, response: TaskResponse) {
         self.jobs.values_mut().for_each(|job| job.handle_response(&response));
     }
@@ -262,7 +271,8 @@ impl SnapshotJobs {
         turn.actions
     }
 
-    /// Scans new cluster events for volumes whose holders must be notified, regardless of who proposed the change.
+    /// Scans new cluster events for volume changes, such as a snapshot taken or deleted, and schedules a notification
+    /// to each affected volume's holder. This also covers changes that the scheduler did not propose.
     fn follow(&mut self, state: &State) {
         for (_, event) in state.events_after(self.last_event) {
             let changed = event.volume.and_then(|id| match event.kind {
@@ -292,7 +302,7 @@ impl StepContext<'_> {
         *self.last_proposal
     }
 
-    /// Sends a task to the volume's holder, if it has one.
+    /// Sends the snapshot task `step` to the holder of volume `id`, if it has one.
     fn send_task(&mut self, id: VolumeId, step: Step) {
         if let Some(volume) = self.state.volumes().get(&id)
             && let Some(holder) = &volume.holder

@@ -29,8 +29,8 @@ record! {
         pub key: Fingerprint,
         /// Remote address of the caller's connection, as `host:port`.
         pub from: String,
-        /// Roles that an owner of the cluster key assigned to itself. `None` for an ordinary principal, whose roles are
-        /// stored in the state.
+        /// Roles that the caller has declared for itself, which only an owner of the cluster's root key may do. `None`
+        /// for an ordinary principal (a registered host, person or tool), whose roles are stored in the metadata state.
         pub own_roles: Option<Roles>,
     }
 }
@@ -58,8 +58,9 @@ macro_rules! table {
             /// All RPCs in the permission table.
             pub const ALL: &[Rpc] = &[$(Rpc::$rpc,)*];
 
-            /// Returns this RPC's row of the permission table: one scope per role in the order of [`Role::ALL`], and a
-            /// description of the action for error messages. The guest role may call nothing.
+            /// Returns this RPC's row of the permission table: for each role in the order of [`Role::ALL`], the set of
+            /// volumes on which it may make the call, and a description of the action for error messages. The guest
+            /// role may call nothing.
             fn line(self) -> ([Scope; 9], &'static str) {
                 match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $operation),)* }
             }
@@ -234,7 +235,7 @@ impl Access {
     }
 
     /// Returns whether the caller may use `rpc` on a volume of `tenant`. `repairs` says whether the metadata service
-    /// has assigned that volume to the caller for repair.
+    /// has assigned that volume to the caller to repair or restore.
     pub fn permits(&self, rpc: Rpc, tenant: &str, repairs: bool) -> bool {
         self.scopes(rpc).any(|scope| match scope {
             Scope::No => false,
@@ -291,8 +292,8 @@ impl Access {
         }
     }
 
-    /// Checks that the caller may delete these snapshots. Role `backup` may delete only the snapshots that its own
-    /// principal created.
+    /// Checks that the caller may delete the snapshots listed in `delete`. A caller with role `backup` may delete only
+    /// the snapshots that it created itself.
     fn check_deletion(&self, state: &State, delete: &DeleteSnapshots) -> Result<(), Refusal> {
         for (id, layer) in &delete.snapshots {
             self.check_volume(state, Rpc::DeleteSnapshots, &VolumeRef::Id(*id), |_| false)?;
@@ -304,7 +305,8 @@ impl Access {
         Ok(())
     }
 
-    /// Checks that the caller may queue a backup-store job that needs no snapshot.
+    /// Checks that the caller may queue the job `order`: an operation on an external backup store that needs no volume
+    /// snapshot, such as a restore, a verification or a backup of the metadata.
     pub(crate) fn check_job_request(&self, order: &JobSpec) -> Result<(), Refusal> {
         self.check(order.kind.rpc())?;
         if order.kind == JobKind::Backup || order.volume == METADATA {
@@ -372,8 +374,8 @@ impl From<TrustError> for Refusal {
 }
 
 impl State {
-    /// Returns the permissions of `caller` at Unix time `time_ms` (milliseconds). They come from the list of
-    /// principals, not from the certificate.
+    /// Returns the permissions of `caller` at Unix time `time_ms` (milliseconds). The permissions come from the
+    /// replicated list of principals (registered hosts, people and tools), not from the caller's certificate.
     ///
     /// # Errors
     /// `unauthenticated`: the key is unknown or revoked, or the principal has expired.
@@ -402,8 +404,9 @@ impl State {
         }
     }
 
-    /// Checks that `caller` may execute `command`. Repair assignments are not in the replicated state, so the leader
-    /// checks them before it proposes.
+    /// Checks that `caller` may execute `command`. Does not check whether a node was really assigned to repair the
+    /// volume: such assignments are not in the replicated state, so the leader checks them before it proposes the
+    /// command.
     ///
     /// # Errors
     /// `unauthenticated`, `denied` or `volume-not-found`.
@@ -561,8 +564,9 @@ impl State {
         }
     }
 
-    /// Checks that only the holder's principal acts under the volume's current generation. Other generations pass,
-    /// because each command handles them itself.
+    /// Checks that a caller who acts under the volume's current generation is the principal (authenticated identity)
+    /// that holds the volume. A request with any other generation passes this check, because each command handles stale
+    /// generations itself.
     fn check_holder(
         &self,
         access: &Access,

@@ -8,11 +8,13 @@ use crate::state::events::{Event, EventKind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Command that logs an event saying that the caller was given capabilities to read a snapshot and its origins.
+    /// Command that logs an audit event saying that the caller was given capabilities (signed access tokens) to read a
+    /// snapshot and, if the volume is a clone, the snapshots that it was cloned from.
     pub struct NoteRead {
         /// The volume that the snapshot belongs to.
         pub volume: VolumeId,
-        /// Layer of the snapshot; `None` if the caller reads only the volume's clone origins.
+        /// Layer number that identifies the snapshot within its volume; `None` if the caller reads only the snapshots
+        /// that the volume was cloned from.
         pub layer: Option<Layer>,
     }
 }
@@ -20,7 +22,7 @@ record! {
 record! {
     /// Command that logs an event saying that the caller is fetching a backup of the metadata.
     pub struct NoteBackup {
-        /// Timestamp recorded in the backup, as Unix time in milliseconds.
+        /// Timestamp recorded in the metadata backup, as Unix time in milliseconds.
         pub time_ms: u64,
     }
 }

@@ -93,9 +93,10 @@ record! {
     pub struct InitCluster {
         /// Cluster id, generated at random by the proposer.
         pub cluster: ClusterId,
-        /// Initial incarnation of the cluster's metadata.
+        /// Initial incarnation of the cluster's metadata: a number that increases with each disaster recovery of the
+        /// metadata.
         pub incarnation: ClusterIncarnation,
-        /// Initial feature level of the cluster.
+        /// Initial feature level of the cluster, which determines the formats and commands that may be used.
         pub feature_level: u32,
     }
 }
@@ -110,15 +111,17 @@ record! {
         pub capacity_bytes: u64,
         /// Bytes in use on the device.
         pub used_bytes: u64,
-        /// Commit sequence number that the device's store recovered when it was opened.
+        /// Commit sequence number (the device's counter of durable commits) found on the device when it was opened. A
+        /// value lower than one reported earlier means that the device has lost writes.
         pub commit_seq: CommitSeq,
         /// Cluster that the device belongs to, or `None` if it has not joined one yet.
         pub cluster: Option<ClusterId>,
         /// Whether the device may be taken over from the node that registered it before, because the proposer considers
         /// that node dead.
         pub displace: bool,
-        /// Whether this run of the node has already been notified that the device's commit sequence is behind. If so,
-        /// the registration is not a delayed one from an earlier run, and the device has really lost data.
+        /// Whether this node process has already been notified that the device's commit sequence number is lower than
+        /// the recorded one, and is registering again to confirm that. This rules out a delayed registration from an
+        /// earlier process, so the device has really lost data.
         pub confirms_forgot: bool,
     }
 }
@@ -128,13 +131,13 @@ record! {
     pub struct RegisterNode {
         /// Unique node name, chosen by the operator.
         pub name: String,
-        /// Id of this run of the node's process.
+        /// Id of the current lifetime of the node's process; differs after each restart.
         pub run: [u8; 16],
         /// Failure domain (room, rack, host) of the node's devices.
         pub domain: FailureDomain,
         /// Software version of the node.
         pub version: String,
-        /// Highest feature level that the node supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the node's program supports.
         pub feature_level: u32,
         /// The devices that the node serves.
         pub devices: Vec<DeviceRegistration>,
@@ -175,7 +178,8 @@ record! {
         pub tenant: String,
         /// Size of the volume in bytes; a multiple of 512.
         pub size_bytes: u64,
-        /// Mapping of chunks to groups. With `None`, the group size is derived from the devices.
+        /// Mapping of the volume's chunks to its replication groups. With `None`, the group size is derived from the
+        /// capacities of the devices.
         pub layout: Option<Layout>,
         /// Replication factor `R`: number of replicas of each group.
         pub replicas: u8,
@@ -189,7 +193,8 @@ record! {
         pub kek: Option<String>,
         /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
-        /// Name of the volume's placement profile; empty for none.
+        /// Name of the volume's placement profile, which determines the media and nodes that it may use; empty for
+        /// none.
         pub profile: String,
         /// Whether to create the volume even if that exceeds the overcommit limit.
         pub force: bool,
@@ -247,8 +252,8 @@ record! {
         /// generation has been granted since. Without this check, a delayed request would take the volume from a newer
         /// holder.
         pub after: Option<Generation>,
-        /// For a guest's attachment: the turn (count of grants to guests) in which the guest's claim was accepted. The
-        /// command is refused if the volume is in another turn.
+        /// For a guest's attachment: the volume's turn (its count of grants to guests) when the guest was granted the
+        /// volume. The command is refused if the count has changed, because another guest may have the volume by now.
         pub turn: Option<GuestTurn>,
         /// Description of the client's process.
         pub process: super::model::Process,
@@ -264,13 +269,14 @@ record! {
         pub generation: Generation,
         /// Whether every in-sync replica of every group has all writes.
         pub replicas_equal: bool,
-        /// Revision of the volume descriptor that all in-sync members have stored.
+        /// Revision of the volume descriptor (the copy of the volume's name, size, key and settings kept on its
+        /// devices) that all in-sync members have stored.
         pub revision: Revision,
         /// Revision of the snapshot table that all in-sync replicas have fully applied, if any. See
         /// [`History::table_applied`](super::history::History::table_applied).
         pub told: Option<TableRevision>,
-        /// Write number at which a snapshot would be cut now. If `None`, the attachment must be assumed to have
-        /// written.
+        /// Sequence number that the attachment's next write would have got, which shows whether it has written since
+        /// the last snapshot. If `None`, the attachment must be assumed to have written.
         pub next_write: Option<u64>,
     }
 }
@@ -336,7 +342,7 @@ record! {
         pub address: String,
         /// Id of the new server's data directory; 0 if not yet known.
         pub directory: u64,
-        /// Feature level that the new server's program supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the new server's program supports.
         pub level: Level,
     }
 }
@@ -370,7 +376,8 @@ record! {
         pub index: GroupIndex,
         /// Epoch of the configuration to replace; must match the group's current epoch.
         pub epoch: Epoch,
-        /// The lost device. It must be a joining or stale member, never an in-sync one.
+        /// The lost device. It must be a joining member (being filled) or a stale one (out of sync), never an in-sync
+        /// one.
         pub lost: DeviceId,
         /// The replacement device, or `None` if the group has enough members without one.
         pub spare: Option<DeviceId>,
@@ -387,7 +394,7 @@ record! {
         pub silent: bool,
         /// Total time for which successive leaders have waited for the device to return, in milliseconds.
         pub absent_ms: u64,
-        /// Human-readable reason for this assessment of the device.
+        /// Human-readable reason why the device is considered unresponsive, or responsive again.
         pub cause: String,
     }
 }
@@ -433,7 +440,8 @@ record! {
 }
 
 record! {
-    /// Command that logs an event saying that the caller reads a volume by probe: without taking it from its holder.
+    /// Command that logs an audit event saying that the caller probes a volume: reads it without taking it from its
+    /// holder.
     pub struct NoteProbe {
         /// The volume being read.
         pub volume: VolumeRef,
@@ -454,8 +462,8 @@ macro_rules! commands {
                 match self { $(Command::$name(_) => ($tag, stringify!($name)),)* }
             }
 
-            /// Returns the lowest feature level at which this command may be proposed: its `since` value in the command
-            /// table, or else `Level::FIRST`.
+            /// Returns the lowest cluster feature level at which this command may be proposed, so that all metadata
+            /// servers can decode it: the `since` value in the command table, or else `Level::FIRST`.
             pub fn level(&self) -> Level {
                 match self { $(Command::$name(_) => Level::FIRST$(.max(Level($level)))?,)* }
             }
@@ -504,7 +512,7 @@ commands! {
     Detach = 8,
     /// Decides whether a guest may use a volume.
     ClaimVolume = 90,
-    /// Sets whether a volume is shared.
+    /// Sets whether a volume is shared, that is, writable by all guests of one export.
     SetVolume = 91,
     /// Takes a volume away from the guest that is using it.
     EvictVolume = 92,
@@ -522,9 +530,9 @@ commands! {
     ConfigureGroups = 9,
     /// Finishes an upgrade by raising the cluster's feature level.
     RaiseFeatureLevel = 10,
-    /// Records that a metadata server has started a new run, and with which program.
+    /// Records that a metadata server's process has started, and which program version it runs.
     NoteProgram = 300,
-    /// Records whether all processes support the next feature level.
+    /// Records whether all processes support the next feature level, so that a rolling upgrade can be finished.
     NoteReady = 301,
     /// Appends a software version to the cluster's version history.
     NoteVersion = 304 since 2,
@@ -560,7 +568,7 @@ commands! {
     NoteHardware = 105,
     /// Logs events about guests whose I/O is stalled.
     NoteWaits = 107,
-    /// Mutes a health problem.
+    /// Mutes a health problem, like silencing an alert.
     MuteProblem = 110,
     /// Unmutes a health problem.
     EndMute = 111,
@@ -570,7 +578,7 @@ commands! {
     SetVolumeKey = 18,
     /// Replaces a volume's wrapped key with another wrapping of the same key.
     RekeyVolume = 19,
-    /// Registers a principal.
+    /// Registers a principal: a host, person or tool that may authenticate to the cluster.
     CreatePrincipal = 20,
     /// Starts a key rotation by giving a principal a second key.
     RotatePrincipal = 21,
@@ -580,11 +588,11 @@ commands! {
     FinishRotation = 23,
     /// Revokes a principal and its keys.
     RevokePrincipal = 24,
-    /// Assigns a device to another principal, which may then serve it.
+    /// Assigns a device to another principal (a storage host's identity), which may then serve it.
     AssignDevice = 25,
     /// Logs that a caller reads a volume without taking it from its holder.
     NoteProbe = 26,
-    /// Registers a run of an export process.
+    /// Registers an export process (which serves volumes to guests) each time it starts.
     RegisterExport = 290,
     /// Removes the record of an export process.
     RemoveExport = 291,
@@ -592,15 +600,16 @@ commands! {
     NoteRead = 238,
     /// Logs that a caller fetches a backup of the metadata.
     NoteBackup = 239,
-    /// Queues a backup-store job that needs no snapshot.
+    /// Queues a job on an external backup store that needs no volume snapshot, such as a restore or a verification.
     QueueJob = 150,
-    /// Finishes a backup-store job with the result that its mover reported.
+    /// Finishes a job on an external backup store, with the result reported by the mover process that executed it.
     FinishJob = 151,
     /// Cancels a backup-store job.
     CancelJob = 152,
     /// Removes the record of a backup store.
     ForgetStore = 153,
-    /// Removes the backup series of deleted volumes and of removed stores.
+    /// Removes the records of backup series (one volume's backups in one store) whose volume was deleted or whose store
+    /// was removed.
     DropSeries = 154,
     /// Starts replacing the cluster's root key.
     RotateRoot = 240,
@@ -610,29 +619,31 @@ commands! {
     EndRootStep = 242,
     /// Restores the list of revoked keys after a metadata recovery.
     RestoreRevoked = 243,
-    /// Restores a principal's rights after a metadata recovery.
+    /// Restores the rights of a principal (a registered host, person or tool) after a metadata recovery.
     ConfirmPrincipal = 244,
     /// Records which replicas a device holds, for a metadata recovery.
     NoteFound = 60,
     /// Records which client holds a volume, for a metadata recovery.
     NoteHolding = 61,
-    /// Registers a principal again from its certificate, during a metadata recovery.
+    /// Registers a principal (a host, person or tool) again from its certificate, during a recovery of lost metadata.
     ReadmitPrincipal = 62,
     /// Finishes a metadata recovery.
     FinishRecovery = 63,
     /// Puts into service a volume whose replicas were reported too late for a metadata recovery.
     AdoptVolume = 64,
-    /// Discards replicas that a metadata recovery has kept.
+    /// Discards replicas that a metadata recovery found on devices and kept, but did not put into service.
     DiscardFound = 65,
-    /// Allocates layer numbers for a snapshot attempt.
+    /// Allocates, for each volume about to be snapshotted, the number of the layer that will hold its writes after the
+    /// snapshot.
     NumberLayers = 140,
-    /// Abandons a snapshot attempt.
+    /// Abandons an uncommitted attempt to take a snapshot.
     EndAttempt = 141,
     /// Commits snapshots of one or more volumes, taken at the same instant.
     CreateSnapshots = 142,
-    /// Records that devices have frozen snapshots, and so accept no new content for them.
+    /// Records that enough devices have frozen the given snapshots: they have all of the snapshots' writes, and accept
+    /// no new content for them.
     ConfirmSnapshots = 229,
-    /// Deletes snapshots and bookmarks.
+    /// Deletes snapshots and bookmarks (markers of deleted snapshots, kept for listing changed blocks).
     DeleteSnapshots = 143,
     /// Locks a snapshot against deletion.
     LockSnapshot = 225,
@@ -642,7 +653,8 @@ commands! {
     EndLocks = 227,
     /// Makes a snapshot public or private.
     PublishSnapshot = 228,
-    /// Reassigns the layers of deleted snapshot branches to a live view.
+    /// Reassigns the layer numbers of deleted snapshot branches to the volume's writable head, after all replicas have
+    /// removed the data of those branches.
     CloseSpans = 144,
     /// Takes volumes away from their guests before a forced rollback.
     EvictGuests = 145,
@@ -656,13 +668,14 @@ commands! {
     FlattenVolume = 148,
     /// Finishes flattening: removes the clone's link to its origin snapshot.
     EndOrigin = 149,
-    /// Rolls back an import whose client has disappeared.
+    /// Rolls back an unfinished import of data into a volume, after the importing client has disappeared.
     UndoImport = 180,
-    /// Creates, replaces or deletes a placement profile.
+    /// Creates, replaces or deletes a placement profile: a named set of replication and device-selection settings for
+    /// volumes.
     SetProfile = 181,
     /// Replaces the QoS limits set directly on a volume.
     SetVolumeLimits = 216,
-    /// Applies changed default QoS limits to one page of volumes.
+    /// Applies changed default QoS limits to the next batch of volumes that inherit them.
     InheritLimits = 217,
     /// Creates or changes a tenant.
     SetTenant = 222,
@@ -670,7 +683,7 @@ commands! {
     DeleteTenant = 223,
     /// Records that a tenant has reached its quota of used bytes, or is below it again.
     NoteTenantUsage = 224,
-    /// Changes the weight, the medium or the IOPS of a device.
+    /// Changes a device's placement weight (its relative share of data), its storage medium or its IOPS capacity.
     UpdateDevice = 182,
     /// Changes the labels of a node.
     UpdateNode = 183,

@@ -90,7 +90,7 @@ impl State {
     }
 
     /// Registers one device of `node`. Returns `true` if the device seems to have lost writes, because its commit
-    /// sequence went backwards.
+    /// sequence number (its counter of durable commits) is lower than the one recorded earlier.
     fn register_device(&mut self, time_ms: u64, node: NodeId, device: &DeviceRegistration) -> Result<bool, Refusal> {
         let id = device.id;
         check_device(device)?;
@@ -202,8 +202,8 @@ impl State {
         Ok(forgot_now)
     }
 
-    /// Returns the initial `DeviceAttributes` of a newly formatted disk. It inherits the medium and weight that an operator
-    /// set for the previous format.
+    /// Returns the initial `DeviceAttributes` of a newly formatted disk. The disk keeps the storage medium and
+    /// placement weight (relative share of data) that an operator set before it was reformatted.
     fn attributes_after_format(&self, id: DeviceId) -> DeviceAttributes {
         let former = self
             .devices_with(id.uuid)

@@ -21,7 +21,8 @@ impl State {
     }
 
     /// Iterates over the replicas that `node` holds or is being given, as (group id, group, device). Includes replicas
-    /// that are listed only in a group's rescue set.
+    /// that are listed only in a group's rescue set (the former in-sync members that keep their data while the group is
+    /// below its write quorum).
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         let devices = self.devices_of(node);
         devices.flat_map(|(device, _)| self.replicas_on_device(*device))
@@ -103,7 +104,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that other devices, excluding the unresponsive ones in `silent`, can take all replicas of device `id`.
+    /// Checks that other devices, excluding those in `unresponsive`, can take all replicas of device `id`.
     pub(crate) fn check_drain(&self, id: DeviceId, unresponsive: &[DeviceId]) -> Result<(), Refusal> {
         self.check_room_elsewhere(self.replicas_on_device(id), &self.describe_device(&id), unresponsive)
     }

@@ -22,7 +22,7 @@ record! {
     /// Record of an export, a process that serves volumes to guests. `principal`, `host` and `listen` together identify
     /// it across restarts.
     pub struct Export {
-        /// Name of the principal that runs the export.
+        /// Name of the principal (authenticated identity) that runs the export.
         pub principal: String,
         /// Name of the host that the export runs on.
         pub host: String,
@@ -32,21 +32,21 @@ record! {
         pub from: String,
         /// Software version of the export.
         pub version: String,
-        /// Feature level that the export's program supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the export's program supports.
         pub level: Level,
-        /// The client ids of the export's latest run, and its export id. Holder and guest records refer to the export
-        /// by these ids.
+        /// The client ids that the export's process has used since it last started, and its export id. The holder and
+        /// guest records of volumes refer to the export by these ids.
         pub ids: Vec<[u8; 16]>,
     }
 }
 
 record! {
-    /// Command that registers a new run of an export process.
+    /// Command that registers an export process each time it starts.
     pub struct RegisterExport {
         /// The export's record. The leader has set its `principal` to the caller's.
         pub export: Export,
-        /// Name of an export to remove to free a slot, if the principal is at its limit. That export must be down and
-        /// have no guests.
+        /// Name of an export whose record is removed to make space for this one, if the caller has reached its maximum
+        /// number of exports. That export must be down and have no guests.
         pub evict: Option<String>,
     }
 }
@@ -73,7 +73,8 @@ impl State {
         })
     }
 
-    /// Returns the name under which any run of `export` is registered, if there is one.
+    /// Returns the name of the registered export with the same principal, host and listen address as `export`, if there
+    /// is one.
     pub(crate) fn name_of_export(&self, export: &Export) -> Option<&String> {
         self.lookup().exports_by_identity.of(export.identity()).next()
     }

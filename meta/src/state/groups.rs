@@ -1,5 +1,6 @@
 //! Applies a holder's changes to group membership by compare-and-set, and enforces the replication rules that the
-//! metadata service can check (18, 20, and the form of 19).
+//! metadata service can check: a change names the current epoch and generation (rule 18), admits only existing members
+//! to the in-sync set (the checkable part of rule 19), and leaves enough members in sync (rule 20).
 
 use std::collections::BTreeMap;
 
@@ -63,8 +64,8 @@ impl State {
         Ok(Outcome::Configured(outcomes))
     }
 
-    /// Checks that the holder lets only devices join that the metadata service has chosen for the group (rule T3).
-    /// Otherwise it could fill up any device.
+    /// Checks that every device that the holder wants to add as a joining member was chosen for the group by the
+    /// metadata service (rule T3). Otherwise a compromised holder could fill up any device in the cluster.
     pub(super) fn check_chosen(&self, command: &ConfigureGroups) -> Result<(), Refusal> {
         let (volume, _) = self.find(&command.volume)?;
         for change in &command.changes {
@@ -236,8 +237,9 @@ fn member_changes(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
     moved
 }
 
-/// Builds the successor of configuration `now` from the new `in_sync` and `joining` sets. Derives the epoch, stale
-/// list, rescue set and move.
+/// Builds the group configuration that succeeds `now`, given the new `in_sync` and `joining` sets. Increments the
+/// epoch, and updates the list of out-of-sync members, the rescue set (the last in-sync set that had a write quorum)
+/// and any replica move in progress.
 fn next_config(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
     let quorum = usize::from(volume.write_quorum);
     let is_member = |device: &DeviceId| in_sync.contains(device) || joining.contains(device);

@@ -31,8 +31,9 @@ impl Volume {
     }
 }
 
-/// Returns the target group size for a new volume: a small fraction of a small device. Uses the lower quartile of
-/// `capacities`, so that one tiny device does not multiply the groups of all volumes.
+/// Returns the target size in bytes of each replication group of a new volume: the lower quartile of the device
+/// `capacities`, divided by `GROUPS_PER_DEVICE`. Using the quartile instead of the minimum keeps one tiny device from
+/// multiplying the number of groups of all volumes.
 pub(super) fn target_group_bytes(capacities: impl Iterator<Item = u64>) -> u64 {
     let mut sizes = Vec::from_iter(capacities);
     sizes.sort_unstable();
@@ -60,18 +61,19 @@ impl State {
         }
     }
 
-    /// Returns the initial epoch for a new group: the highest epoch among the volume's groups. A metadata recovery may
-    /// have lost a group with the same index, whose epochs the devices remember. That recovery raised the epochs of the
-    /// other groups (rule M5).
+    /// Returns the initial epoch for a group that is added to `volume`: the highest epoch among its existing groups.
+    /// Epoch 1 could be too low: a metadata recovery may have lost a group with the same index, whose epochs the
+    /// devices still remember. The recovery raised the other groups' epochs above all that it saw (rule M5).
     pub(super) fn first_epoch(&self, volume: VolumeId) -> Epoch {
         self.groups_of(volume)
             .map(|(_, group)| group.epoch)
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// Returns the `Provenance` for a new group, inheriting an accepted data loss from the volume's other groups. After
-    /// such a loss, a late device may still have data of a lost group with the same index. It keeps that replica only
-    /// while the group's origin records the loss (rule M5).
+    /// Returns the `Provenance` (the record of how a group came about) for a group that is added to `volume`. If a
+    /// metadata recovery accepted data loss in another group of the volume, the new group inherits that mark. A device
+    /// that returns late may still have data of a lost group with the same index, and keeps that replica only while the
+    /// mark is set (rule M5).
     pub(super) fn first_origin(&self, volume: VolumeId) -> Provenance {
         let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
         Provenance {

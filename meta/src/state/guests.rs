@@ -26,14 +26,15 @@ record! {
         pub volume: VolumeRef,
         /// The export's request, including the guest's identity and intent.
         pub claim: Claim,
-        /// Set if the leader considers the current guest dead (D7): the turn in which that guest has the volume.
-        /// Ignored if the turn has advanced.
+        /// Set if the leader considers the volume's current guest dead (D7). Holds the turn (the volume's count of
+        /// grants to guests) in which that guest got the volume, so that the finding is ignored after any later grant.
         pub dead: Option<GuestTurn>,
     }
 }
 
 record! {
-    /// Command that changes whether a volume is shared. The volume must not be in use.
+    /// Command that changes whether a volume is shared, that is, writable by all guests of one export. The volume must
+    /// not be in use.
     pub struct SetVolume {
         /// The volume to change.
         pub volume: VolumeRef,
@@ -48,7 +49,8 @@ record! {
     /// Per-volume record of which guest may use the volume, and which guests have lost it.
     #[derive(Default)]
     pub struct Guests {
-        /// Whether all guests of one export may write. Guest names are not tracked while this is set.
+        /// Whether the volume is shared: all guests of one export may write to it. Individual guests are not tracked
+        /// while this is set.
         pub shared: bool,
         /// Counter that increases each time the volume is granted to a guest.
         pub turn: GuestTurn,
@@ -57,25 +59,29 @@ record! {
         /// The last [`LOST_GUESTS_MAX`] guests that lost the volume, read alongside its current guest, or follow that
         /// guest as a migration target. Oldest first.
         pub lost: Vec<LostGuest>,
-        /// Position at which the last guest's vhost-user rings stopped, which a migration target must match (D6).
-        /// Cleared at the next turn.
+        /// Position at which the last guest's vhost-user request queues (rings) stopped. The target of a live migration
+        /// gets the volume only if its queues start at this position (D6). Cleared when the volume is next granted to a
+        /// guest.
         pub handover: Option<RingPosition>,
-        /// Family (one run of a VM across its migrations) of the last guest that had the volume. Kept after that guest
-        /// has disconnected (D8).
+        /// Family (an id that a running VM keeps across its live migrations) of the last guest that had the volume.
+        /// Kept after that guest has disconnected, to recognise its migration target (D8).
         pub last_family: Option<Family>,
-        /// Whether a repair worker has displaced the guest's holder as dead. If so, rule D7 does not wait for the guest
-        /// a second time.
+        /// Whether a repair worker has taken the volume from the guest's holder because the guest was considered dead.
+        /// If so, a new block device may take the volume without waiting for the dead-guest timeout a second time (rule
+        /// D7).
         pub is_displaced: bool,
     }
 }
 
 record! {
-    /// Identifies the most recent claim that was decided for a guest. All zeroes after a metadata recovery.
+    /// Identifies the most recently decided claim (an export's request to use the volume) for a guest. All zeroes after
+    /// a metadata recovery.
     #[derive(Copy, Default)]
     pub struct LastClaim {
-        /// Client id of the export run that made the claim.
+        /// Client id of the export process that made the claim (the request to use the volume). The id changes when the
+        /// export restarts.
         pub run: ClientId,
-        /// Sequence number of the claim within that export run.
+        /// Sequence number of the claim (the request to use the volume) among those made by that export process.
         pub number: ClaimNumber,
     }
 }
@@ -85,7 +91,7 @@ record! {
     pub struct CurrentGuest {
         /// Identity and description of the guest.
         pub guest: Guest,
-        /// The claim under which the guest was last granted the volume.
+        /// The claim (an export's request to use the volume) under which the guest was last granted the volume.
         pub last: LastClaim,
     }
 }
@@ -95,18 +101,21 @@ record! {
     pub struct LostGuest {
         /// Unique name of the guest.
         pub name: GuestName,
-        /// The guest's most recent claim, which identifies the export run that last responded to the guest.
+        /// The most recent claim (request to use the volume) made for this guest. Identifies the export process that
+        /// last responded to the guest.
         pub last: LastClaim,
-        /// Whether this guest reads alongside another guest. Only the export run in `last` knows whether it may still
-        /// write (D5).
+        /// Whether this guest only reads the volume while another guest has it. Such a reader may take over the volume
+        /// with its first write if nothing was written since its first read, which only the export process in `last`
+        /// can know (D5).
         pub is_side_reader: bool,
-        /// The turn in which this guest began reading, if its export served no guest at that time. No guest writes
-        /// until the next turn, so until then any export run may serve this reader.
+        /// The volume's turn (count of grants to guests) when this guest began reading, if its export was serving no
+        /// other guest on the volume at that time. No guest can write before the next grant, so until then any export
+        /// process may serve this reader, even after a restart.
         pub quiet_turn: Option<GuestTurn>,
-        /// Whether this guest is a migration target that follows the volume's last guest. Any export run may serve it
-        /// (D8).
+        /// Whether this guest is the target of a live migration of the volume's last guest. It may read, and takes over
+        /// the volume with its first write. Any export process may serve it (D8).
         pub follows: bool,
-        /// Family (one run of a VM across its migrations) of this guest, if any.
+        /// Family of this guest, if any: an id that a running VM keeps across its live migrations.
         pub family: Option<Family>,
         /// Human-readable description of who took or had the volume instead of this guest.
         pub to: String,
@@ -123,8 +132,8 @@ impl LastClaim {
         }
     }
 
-    /// Returns whether the disconnect notice `disconnect` ends this claim (D2). A delayed notice must not count, because
-    /// the guest may have reconnected since.
+    /// Returns whether `disconnect`, an export's notice that the guest has disconnected, ends the use of the volume
+    /// that this claim requested (D2). A notice older than the claim does not, because the guest has reconnected since.
     fn is_ended_by(self, disconnect: &Claim) -> bool {
         let is_later = self.run == disconnect.run && self.number < disconnect.number;
         is_later || disconnect.kind == ClaimKind::Exited || self == LastClaim::default()
@@ -142,7 +151,8 @@ impl LostGuest {
 }
 
 impl Guests {
-    /// Rebuilds the record after a metadata recovery, which knows only the guests' names. The caller must set `turn`.
+    /// Rebuilds a volume's guest record after a metadata recovery, which knows only the names of the current guest and
+    /// of the guests that lost the volume. The caller must then set `turn`, the count of grants to guests.
     pub fn of_names(shared: bool, name: Option<GuestName>, lost: &[GuestName]) -> Guests {
         let last = LastClaim::default();
         let guest = name.map(|name| Guest {
@@ -172,14 +182,14 @@ impl Guests {
         guest.filter(|guest| guest.name != GuestName::NONE)
     }
 
-    /// Returns the names of the guests in the `lost` list, oldest first.
+    /// Returns the names of the guests that have lost the volume or may only read it (the `lost` list), oldest first.
     pub fn lost_names(&self) -> Vec<GuestName> {
         self.lost.iter().map(|loser| loser.name).collect()
     }
 
-    /// Decides an export's `claim` for a guest, and updates the record. `held` is the generation under which the
-    /// claiming export run holds the volume, if it does. `is_dead` says whether the leader considers the current guest
-    /// dead.
+    /// Decides `claim`, an export's request to use the volume for a guest, and updates the guest record. `held` is the
+    /// generation under which the requesting export process holds the volume, if it does. `is_dead` says whether the
+    /// leader considers the current guest dead.
     pub fn decide_claim(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>, is_dead: bool) -> Ruling {
         Ruling {
             verdict: self.decide(time_ms, claim, held.is_some(), is_dead),
@@ -249,7 +259,8 @@ impl Guests {
         Verdict::Granted
     }
 
-    /// Handles a guest's disconnect notice (D2), or its handover to a migration target (D6).
+    /// Handles an export's notice that a guest has disconnected (D2), or has stopped its I/O to hand the volume over to
+    /// the target of a live migration (D6).
     fn handle_disconnect(&mut self, claim: &Claim) {
         let name = claim.guest.name;
         let is_leaving = |owner: &CurrentGuest| owner.guest.name == name && owner.last.is_ended_by(claim);
@@ -265,16 +276,17 @@ impl Guests {
         }
     }
 
-    /// Returns whether `claim` comes from an unknown guest that continues with another guest's memory, as after a
-    /// migration or restore (D6).
+    /// Returns whether `claim` is for an unknown guest whose request queues (rings) are already in use. Such a guest
+    /// continues from another guest's memory, as after a live migration or the restore of a saved VM (D6).
     fn is_migrated(&self, claim: &Claim) -> bool {
         let owner = self.guest.iter().map(|owner| owner.guest.name);
         let mut known = owner.chain(self.lost.iter().map(|loser| loser.name));
         claim.rings.is_some() && !known.any(|name| name == claim.guest.name)
     }
 
-    /// Refuses a migrated guest that has no matching handover (D6), unless it may still wait for one. Its name goes
-    /// into `lost`; otherwise it would take the volume when it reboots.
+    /// Refuses a migrated guest whose source has not handed the volume over at the matching request-queue position
+    /// (D6). Unless the guest may still wait for the handover, it is recorded as having lost the volume; otherwise it
+    /// would take the volume when it reboots.
     fn refuse_migrated(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
         if claim.may_wait {
             return Verdict::NotGranted;
@@ -287,7 +299,8 @@ impl Guests {
         Verdict::Lost("it was migrated or restored, but its source has not handed the disk over to it".to_string())
     }
 
-    /// Records a guest that reads alongside the current one by adding it to `lost`, unless it is already listed (D5).
+    /// Records a guest that only reads while another guest has the volume (D5). The reader is added to `lost`, the list
+    /// of guests that may not simply write, unless it is already listed.
     fn note_reader(&mut self, time_ms: u64, claim: &Claim) {
         let name = claim.guest.name;
         if self.lost.iter().any(|loser| loser.name == name) {
@@ -303,8 +316,8 @@ impl Guests {
         }
     }
 
-    /// Takes the volume from its current guest, whose name moves to `lost` (D1), and starts a new turn. The guest's
-    /// followers lose the volume too (D8).
+    /// Takes the volume from its current guest, records that guest in the `lost` list so that it is refused from now on
+    /// (D1), and increments `turn`. Any live-migration targets of that guest lose the volume too (D8).
     pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take()
             && let Some(loser) = self.record_lost(owner.guest.name, owner.last, by, time_ms)
@@ -365,8 +378,8 @@ impl Volume {
         }
     }
 
-    /// Fails if a client other than `own` holds the volume. A repair worker does not count, because it yields to any
-    /// client.
+    /// Fails if a client other than `own` holds the volume. A repair worker (a storage node that attaches the volume
+    /// only to repair it) does not count, because it yields to any client.
     fn check_no_holder(&self, own: Option<ClientId>, advice: &str) -> Result<(), Refusal> {
         match &self.holder {
             Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
@@ -384,8 +397,8 @@ impl Volume {
         Refusal::new(Code::VolumeAttached, text)
     }
 
-    /// Fails with `lost-disk` if `turn` is given and is no longer current, meaning that another guest has been granted
-    /// the volume since the claim.
+    /// Fails with `lost-disk` if `turn` is given and differs from the volume's current count of grants to guests. That
+    /// means that another guest has been granted the volume since the caller's guest was.
     pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
         if turn.is_none_or(|turn| turn == self.guests.turn) {
             return Ok(());

@@ -11,8 +11,9 @@ use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal, placement};
 
 impl State {
-    /// Replaces a member that is not in sync with a spare. The in-sync set `I` and the rescue set stay unchanged: their
-    /// devices may have the only replica of some write, and only the holder can know that.
+    /// Replaces a group member that is not in sync with a spare device. Never changes the in-sync set or the rescue set
+    /// (the last in-sync set that had a write quorum): their devices may have the only copy of some write, and only the
+    /// volume's holder can know whether they do.
     pub(super) fn replace_member(&mut self, time_ms: u64, command: &ReplaceMember) -> Result<Outcome, Refusal> {
         let ReplaceMember {
             volume: volume_id,

@@ -25,10 +25,11 @@ pub(crate) struct Groups {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Index {
-    /// The properties of each volume at the time its groups were indexed, so that the same amounts are subtracted
-    /// later.
+    /// The size, layout, replica count and guaranteed IOPS of each volume at the time its groups were indexed. Kept so
+    /// that removing a group from the index subtracts the same amounts that were added, even if the volume has changed
+    /// since.
     shapes: Map<VolumeId, VolumeShape>,
-    /// Per-device index. Contains only devices that at least one group lists.
+    /// The groups and committed load of each device. Contains only devices that at least one group lists.
     devices: Map<DeviceId, DeviceEntry>,
     /// Bytes promised on each device in `devices`: the space its groups would take if their volumes were completely
     /// written.
@@ -116,16 +117,16 @@ impl State {
         removed
     }
 
-    /// Reindexes the groups of `volume`. Must be called after every change of the volume's size, IOPS floor or replica
-    /// count.
+    /// Reindexes the groups of `volume`. Must be called after every change of the volume's size, guaranteed minimum
+    /// IOPS or replica count.
     pub(crate) fn reindex_volume(&mut self, volume: VolumeId) {
         for (id, group) in self.remove_groups(volume) {
             self.put_group(id, group);
         }
     }
 
-    /// Rebuilds all derived data that snapshots do not encode: names, group index and lookup tables. Every group's
-    /// volume must exist.
+    /// Rebuilds all derived data that Raft snapshots do not encode: the map of volume names, the group index and the
+    /// lookup tables. Every group's volume must exist.
     pub(crate) fn reindex(&mut self) {
         self.names = self
             .volumes
@@ -204,7 +205,8 @@ impl State {
             .map(|id| (*id, &self.volumes[&id.volume], &self.groups[id]))
     }
 
-    /// Returns the bytes promised on each device that has groups: the space they would take if completely written.
+    /// Returns the bytes promised on each device that has replicas: the space that these replicas would take if their
+    /// volumes were completely written.
     pub(super) fn promises(&self) -> &Map<DeviceId, u128> {
         &self.groups.index.promises
     }

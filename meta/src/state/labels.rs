@@ -25,8 +25,8 @@ use crate::limits::{
 pub type Edits<T> = BTreeMap<String, Option<T>>;
 
 record! {
-    /// A volume's labels, description and schedules. They do not fit into the descriptor on the devices, so only a
-    /// metadata backup can restore them.
+    /// A volume's labels, description and schedules. Unlike its other settings, they are too large to be copied to the
+    /// volume's devices, so after a loss of the metadata only a metadata backup can restore them.
     #[derive(Default)]
     pub struct VolumeAttributes {
         /// Key-value labels, for external tools and for selecting schedules.
@@ -77,7 +77,8 @@ record! {
         pub force: bool,
         /// New value of [`Volume::waits_when_full`]: whether writes wait for space instead of failing.
         pub waits_when_full: Option<bool>,
-        /// Name of the new placement profile; an empty string removes the profile. See [`Volume::profile`].
+        /// Name of the new placement profile (a named set of replication and device-selection settings); an empty
+        /// string removes the profile. See [`Volume::profile`].
         pub profile: Option<String>,
         /// New description of the volume. See [`VolumeAttributes::description`].
         pub description: Option<String>,

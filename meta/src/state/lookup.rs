@@ -18,8 +18,8 @@ use crate::state::profiles::Medium;
 use crate::state::recovery::DiscoveredVolume;
 use crate::state::tenants::QuotaUsage;
 
-/// The secondary indexes, and the copies of the state's maps from their last update. Derived data that snapshots do not
-/// encode.
+/// The secondary indexes over the state, with copies of the state's maps as of the last index update, which are
+/// compared with the current maps to find what changed. Derived data that Raft snapshots do not encode.
 #[derive(Clone, Default)]
 pub(crate) struct Lookup {
     volumes: Map<VolumeId, Volume>,
@@ -46,7 +46,8 @@ pub(crate) struct Tables {
     pub(crate) listings: Listings,
     /// Attached volumes, indexed by the principal of their holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
-    /// Volumes that have a guest, indexed by the guest's export id and by the export run that last served it.
+    /// Volumes that have a guest, indexed both by the guest's export id and by the client id of the export process that
+    /// last served the guest.
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     /// Volumes, indexed by the ids of the requests that took their snapshots.
@@ -114,13 +115,14 @@ pub(crate) enum Audience {
     Tenant(String),
 }
 
-/// A subset of the volumes, sorted by a key and kept separately for each `Audience`.
+/// A subset of the volumes, sorted by a key for paginated listing. Kept separately for each `Audience`: the class of
+/// callers, such as one tenant, that may see the volumes.
 #[derive(Clone, Debug)]
 pub(crate) struct Listing<K: Ord> {
     /// Computes a volume's sort key, or `None` if the volume is not in this listing. Keys are unique.
     pub(crate) key: fn(VolumeId, &Volume) -> Option<K>,
-    /// Sorted keys for each audience. The volume id keeps two entries distinct while one volume takes over the other's
-    /// key.
+    /// The sorted keys of the volumes that each class of callers may see. Each key is paired with the volume id, so
+    /// that two entries stay distinct during an update in which one volume takes over another's key, such as its name.
     keys: Map<Audience, Set<(K, VolumeId)>>,
 }
 

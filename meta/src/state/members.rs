@@ -98,9 +98,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns the command that records a member's address and directory id, or `None` if nothing has changed or
-    /// [`Self::apply`] would refuse it. A leader that proposed a refused command would repeat it forever, and propose
-    /// nothing else.
+    /// Returns the command that records a metadata server's address and data directory id, or `None` if nothing has
+    /// changed or [`Self::apply`] would refuse it. A refused update would stay outstanding, so the leader would propose
+    /// it forever instead of other commands.
     pub fn member_update(&self, id: u64, address: &str, directory: u64) -> Option<UpdateMember> {
         let member = self.members.get(&id)?;
         let address = if is_address(address) { address } else { &member.address };

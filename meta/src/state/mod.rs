@@ -96,7 +96,8 @@ pub enum Outcome {
     Done,
     /// The affected volume after the command or, for a deletion, just before it.
     Volume(VolumeId, Volume),
-    /// The layer number allocated to each volume for a snapshot attempt.
+    /// The layer number allocated to each volume for an attempt to take a snapshot. The number identifies the new
+    /// layer, which will hold the volume's writes after the snapshot.
     Numbered(BTreeMap<VolumeId, Layer>),
     /// The decision on a guest's claim to use a volume.
     ClaimDecided(cairn_proto::guests::Ruling),
@@ -129,8 +130,8 @@ pub struct DeviceOutcome {
     pub id: DeviceId,
     /// Reason why the device was refused, or `None` if it was not.
     pub refusal: Option<Refusal>,
-    /// Whether the device reported a lower commit sequence than before, and so seems to have lost writes. Such a device
-    /// is registered only once its node has confirmed the loss.
+    /// Whether the device reported a lower commit sequence (the counter of its durable commits) than before, and so
+    /// seems to have lost writes. Such a device is registered only once its node has confirmed the loss.
     pub lost_writes: bool,
 }
 

@@ -68,13 +68,15 @@ impl Spread {
 }
 
 numbered! {
-    /// Reason for moving a replica to another device. All reasons except `Safety` yield to repairs.
+    /// Reason for moving a replica to another device. Moves for any reason except `Safety` have lower priority than
+    /// repairs.
     pub enum MovePurpose {
         /// The source device is lost or being drained, or shares a failure domain with another replica.
         Safety = 1,
         /// The source device is nearly full, and is about to refuse writes.
         Full = 2,
-        /// The source device does not match the volume's placement profile.
+        /// The source device does not have the storage medium or node labels that the volume's placement profile
+        /// requires.
         Profile = 3,
         /// The target device is emptier, so the move balances space usage.
         Balance = 4,
@@ -103,7 +105,7 @@ record! {
         pub name: String,
         /// Whether the process is a one-off command, such as an import, and serves no guest.
         pub is_command: bool,
-        /// Feature level that the client's program supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the client's program supports.
         pub level: Level,
     }
 }
@@ -111,9 +113,9 @@ record! {
 record! {
     /// The client that has a volume attached, and so has the exclusive right to write to it.
     pub struct Holder {
-        /// Client id, which identifies one run of the client process.
+        /// Id of the client. A client process gets a new id each time it starts.
         pub client: ClientId,
-        /// Name of the principal that the client authenticated as.
+        /// Name of the principal (registered host, person or tool) that the client authenticated as.
         pub principal: String,
         /// The client's self-reported address, for display.
         pub address: String,
@@ -123,7 +125,8 @@ record! {
         pub generation: Generation,
         /// Time at which the volume was attached, as the proposer's Unix time in milliseconds.
         pub since_ms: u64,
-        /// Whether the holder is a repair worker, which only repairs the volume and yields to any other client.
+        /// Whether the holder is a repair worker: a storage node that attaches the volume only to repair it, and yields
+        /// to any other client.
         pub repair_worker: bool,
     }
 }
@@ -144,8 +147,9 @@ record! {
         /// Volume name, unique among the volumes outside the trash. Has the form `TENANT/NAME` if the volume has a
         /// tenant.
         pub name: String,
-        /// Logical time at which the volume got its name: the cluster incarnation and the latest event id. A recovery
-        /// uses it to resolve name conflicts (rule M6).
+        /// Logical time at which the volume got its name: the incarnation of the cluster's metadata, and the id of the
+        /// latest event. If a metadata recovery finds two volumes with one name, the one that got it later keeps it
+        /// (rule M6).
         pub named: (ClusterIncarnation, u64),
         /// Tenant that owns the volume; empty for none. Fixed at creation.
         pub tenant: String,
@@ -165,28 +169,32 @@ record! {
         pub allow_single_replica: bool,
         /// Whether writes wait for space instead of failing.
         pub waits_when_full: bool,
-        /// The volume's QoS settings: limits, guaranteed minimum IOPS (floor) and weight.
+        /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.
         pub checksum: ChecksumAlgorithm,
         /// Smallest failure domain that must separate the replicas of a group.
         pub spread: Spread,
-        /// Name of the volume's placement profile; empty for none. If set, [`State::spread_of`] gives the effective
-        /// spread instead of the `spread` field.
+        /// Name of the volume's placement profile (a named set of replication and device-selection settings); empty for
+        /// none. A profile overrides the `spread` field, so use [`State::spread_of`] for the failure domain level in
+        /// effect.
         pub profile: String,
         /// The volume's wrapped encryption key; `None` if the volume is not encrypted.
         pub key: Option<VolumeKey>,
-        /// Layer of the volume's writable head. Always equals the head of `history.table`.
+        /// Number of the layer that currently receives the volume's writes, that is, all writes since the last snapshot
+        /// or rollback. Always equals the head of `history.table`.
         pub layer: Layer,
-        /// The volume's snapshots, view table and clone origin.
+        /// The volume's snapshots, the tree that relates them, and the snapshot that the volume was cloned from, if
+        /// any.
         pub history: History,
         /// Current revision of the volume's descriptor, the summary of this record that devices store.
         pub revision: Revision,
-        /// Descriptor revision of the last urgent change, such as of name, size or key. The replicas do not count as
-        /// equal until they have this revision.
+        /// Lowest revision of the volume's descriptor (the summary of this record that devices store) that includes the
+        /// last urgent change, such as of name, size or key. `replicas_equal` is not set until all in-sync replicas
+        /// have this revision, so that a repair worker delivers it if no client does.
         pub revision_needed: Revision,
-        /// Lower bound for future generations. Metadata that was lost before a recovery may have granted lower ones
-        /// (rule M4).
+        /// Lower bound for the generations of future attachments, set by a metadata recovery. The lost metadata may
+        /// already have granted generations below it, and none may be granted twice (rule M4).
         pub generation_floor: u32,
         /// Whether a client from before a metadata recovery may still hold the volume and has not reported yet.
         pub unclaimed: bool,
@@ -198,11 +206,12 @@ record! {
         pub guests: Guests,
         /// Creation time, as the proposer's Unix time in milliseconds.
         pub created_ms: u64,
-        /// Whether all in-sync replicas were equal when the last attachment ended, or the volume was never attached.
-        /// Cleared by each attach, and set again only by a clean release in which no replica lacks a write.
+        /// Whether all in-sync replicas are known to have had identical contents when the last attachment ended, or the
+        /// volume was never attached. Cleared by each attach, and set again only by a clean release in which no replica
+        /// lacks a write.
         pub replicas_equal: bool,
-        /// Whether the last attachment or its principal was revoked, so that the devices must soon be sealed with a
-        /// newer generation to fence it.
+        /// Whether the last attachment, or its holder's credential, was revoked. The volume must then soon be attached
+        /// under a newer generation, which makes the devices reject the old holder.
         pub holder_revoked: bool,
     }
 }
@@ -213,8 +222,9 @@ record! {
     pub struct Move {
         /// The in-sync member that the replica moves away from.
         pub from: DeviceId,
-        /// The target device, normally joining or stale, and listed in `rebuilding`. It is already in sync if the old
-        /// member could not be ejected when the copy finished, because another member was down.
+        /// The device that the replica moves to. Normally it is a joining or stale (out-of-sync) member, and listed in
+        /// the group's `rebuilding`. It is already in sync if the old member could not be ejected when the copy
+        /// finished, because another member was down.
         pub to: DeviceId,
         /// Reason for the move.
         pub purpose: MovePurpose,
@@ -227,18 +237,21 @@ record! {
     pub struct Group {
         /// Configuration number; increases by one with each change.
         pub epoch: Epoch,
-        /// The metadata incarnation that this configuration comes from, and whether a recovery accepted data loss.
+        /// The incarnation of the metadata (it changes with each metadata recovery) that this configuration comes from,
+        /// and whether a recovery accepted data loss in this group.
         pub origin: Provenance,
         /// The in-sync members (`I`), which together hold every acknowledged write.
         pub in_sync: Vec<DeviceId>,
         /// The joining members (`J`), which are still being filled.
         pub joining: Vec<DeviceId>,
-        /// Ejected members that still have data, in the order in which they were ejected.
+        /// Out-of-sync members that are not being filled: ejected members that still have data, and devices chosen for
+        /// the group that have not started joining yet. In the order in which they were added.
         pub stale: Vec<DeviceId>,
-        /// While fewer than a write quorum (`W`) of members are in sync: the last in-sync set that had a quorum. Empty
-        /// otherwise.
+        /// The rescue set: while fewer than a write quorum (`W`) of members are in sync, the last in-sync set that had
+        /// a quorum. Its devices keep their replicas in case the remaining members are lost. Empty otherwise.
         pub rescue: Vec<DeviceId>,
-        /// Joining or stale members that replace another one and have not been in sync yet.
+        /// Devices that were chosen to replace another member of the group, and have not been in sync yet. Each is also
+        /// listed in `joining` or `stale`.
         pub rebuilding: Vec<DeviceId>,
         /// The replica move in progress, if any.
         pub moving: Option<Move>,
@@ -250,7 +263,7 @@ record! {
     pub struct Device {
         /// The storage node that serves the device.
         pub node: NodeId,
-        /// Name of the only principal that may serve the device.
+        /// Name of the only principal (a storage host's authenticated identity) that may serve the device.
         pub principal: String,
         /// Data-plane addresses of the device as `host:port`, most preferred first.
         pub addresses: Vec<String>,
@@ -260,10 +273,11 @@ record! {
         pub used_bytes: u64,
         /// Whether the device is active, failed, replaced or removed.
         pub state: DeviceState,
-        /// Highest commit sequence number that the device has reported.
+        /// Highest commit sequence number (the device's counter of durable commits) that the device has reported. A
+        /// lower number after a restart reveals lost writes.
         pub commit_seq: CommitSeq,
-        /// Whether the device has ever restarted with a lower commit sequence than it had reported, meaning that it
-        /// lost durable writes.
+        /// Whether the device has ever restarted with a lower commit sequence number (its counter of durable commits)
+        /// than it had reported, meaning that it lost durable writes.
         pub lost_writes: bool,
         /// Human-readable description of the device's problem, as reported by its node; empty if none.
         pub problem: String,
@@ -272,7 +286,7 @@ record! {
         pub unresponsive: bool,
         /// Hardware details and operator settings that persist when the device registers again.
         pub attributes: DeviceAttributes,
-        /// Id of the node process run that opened the device.
+        /// Id of the node process that last opened the device. A node's process gets a new such id each time it starts.
         pub run: [u8; 16],
     }
 }
@@ -292,17 +306,19 @@ record! {
     pub struct Node {
         /// Unique node name, chosen by the operator.
         pub name: String,
-        /// Name of the principal that runs the node.
+        /// Name of the principal (authenticated identity) that runs the node.
         pub principal: String,
-        /// Id of the node's most recently registered process run.
+        /// Id of the node's process as of its latest registration. The id differs each time the node starts, so it
+        /// reveals restarts.
         pub run: [u8; 16],
         /// Failure domain (room, rack, host) of the node's devices.
         pub domain: FailureDomain,
-        /// Operator-assigned labels, which placement profiles can select on.
+        /// Operator-assigned key-value labels. A volume's placement profile can restrict its replicas to nodes with
+        /// certain labels.
         pub labels: BTreeMap<String, String>,
         /// Software version of the node.
         pub version: String,
-        /// Highest feature level that the node supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the node's program supports.
         pub feature_level: u32,
         /// Set while the node is being drained: it gets no new replicas, and its existing ones move to other nodes.
         pub draining: Option<Drain>,
@@ -367,18 +383,22 @@ pub struct State {
     /// Id of the most recently created volume. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
-    /// Number of volume deletions so far. When it changes, devices report their replica inventories again.
+    /// Number of volume deletions so far. When it changes, devices are asked to list their replicas again, so that
+    /// those of deleted volumes can be dropped.
     pub(crate) deletions: u64,
-    /// Counts changes that may have made replicas unnecessary: a member was replaced, or a group regained all its
-    /// replicas. When it changes, devices report their replica inventories again.
+    /// Counts changes that may have made replicas unnecessary: a group member was replaced, or a group regained all its
+    /// replicas. When it changes, devices are asked to list their replicas again, so that unnecessary ones can be
+    /// dropped.
     pub(crate) releases: u64,
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
     pub(crate) principals: Map<String, Principal>,
-    /// Revoked keys, oldest first. Entries are removed only when the root key is replaced.
+    /// Fingerprints of the revoked credential keys, oldest first. Entries are removed only when the cluster's root key
+    /// is replaced.
     pub(crate) revoked: Vec<Fingerprint>,
     pub(crate) root: super::root::RootHistory,
-    /// The keys whose credential files have reached the current step of a root key rotation.
+    /// Progress of a root key rotation: the step that each credential file has reached, keyed by the fingerprint of the
+    /// credential's key. Contains only files that have reached the current step.
     pub(crate) refreshed: Map<Fingerprint, cairn_trust::RootStep>,
     pub(crate) volumes: Map<VolumeId, Volume>,
     pub(crate) groups: Groups,
@@ -389,7 +409,8 @@ pub struct State {
     pub(crate) usage_days: UsageDays,
     pub(crate) backups: super::backups::BackupState,
     pub(crate) tenants: Map<String, super::tenants::Tenant>,
-    /// The lock clock: total time in milliseconds during which the cluster had both a leader and a locked snapshot.
+    /// Monotonic clock by which snapshot deletion locks expire: total time in milliseconds during which the cluster had
+    /// both a leader and a locked snapshot.
     pub(crate) lock_clock_ms: u64,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
@@ -488,7 +509,8 @@ impl State {
 
     /// Returns whether `device` may delete its replica of group `id`. `last` is the epoch of the last configuration
     /// that listed the device. The replica is unnecessary if a later configuration no longer lists the device and the
-    /// group has all its replicas in sync. With fewer in sync it is kept, because it may be the only one left.
+    /// group has its full number of in-sync replicas. With fewer in sync the replica is kept, because it may turn out
+    /// to be the last copy.
     pub fn may_drop_replica(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
@@ -525,7 +547,8 @@ impl Group {
         }
     }
 
-    /// Returns the group's replica move in progress, unless the move is required for safety.
+    /// Returns the group's replica move in progress, if it is an optional one, such as for balancing. Returns `None`
+    /// for a move with `MovePurpose::Safety`, away from a lost, drained or badly placed device.
     pub fn optional_move(&self) -> Option<&Move> {
         self.moving
             .as_ref()
@@ -543,8 +566,8 @@ impl Group {
         self.epoch == Epoch(1) && self.stale.contains(device)
     }
 
-    /// Iterates over every device that the configuration lists: in sync, joining, stale or in the rescue set. May yield
-    /// duplicates.
+    /// Iterates over every device that the group's configuration lists, in any of `in_sync`, `joining`, `stale` and
+    /// `rescue`. May yield duplicates.
     pub fn listed_devices(&self) -> impl Iterator<Item = &DeviceId> {
         let lists = [&self.in_sync, &self.joining, &self.stale, &self.rescue];
         lists.into_iter().flatten()

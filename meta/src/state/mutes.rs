@@ -1,5 +1,5 @@
-//! Mutes, with which an operator silences a known health problem. A mute covers only the subjects that the operator
-//! could see, up to the extent that each had at the time.
+//! Mutes, with which an operator silences a known health problem. A mute covers only the subjects (such as nodes or
+//! volumes) that were affected when the operator set it, and only while the problem is no worse for any of them.
 //!
 //! A mere count of affected subjects would not do:
 //!
@@ -27,8 +27,8 @@ record! {
         pub reason: String,
         /// Name of the principal that muted the problem.
         pub by: String,
-        /// Size of the problem for each affected subject (such as a node or volume) when it was muted. The mute does
-        /// not cover anything worse.
+        /// Magnitude of the problem for each affected subject (such as a node or volume) when it was muted; the unit
+        /// depends on the problem. The problem is reported again if a value grows or another subject is affected.
         pub extents: BTreeMap<String, u64>,
     }
 }
@@ -36,13 +36,15 @@ record! {
 record! {
     /// Command that mutes a health problem.
     pub struct MuteProblem {
-        /// The problem to mute, as (problem code, subject). An empty subject matches all subjects.
+        /// The health problem to mute, as (problem code, affected subject such as a node or volume). An empty subject
+        /// matches all subjects.
         pub key: (String, String),
         /// Duration of the mute in milliseconds.
         pub duration_ms: u64,
         /// The operator's reason for the mute, shown to other operators. Must not be empty.
         pub reason: String,
-        /// Current size of the problem for each affected subject (such as a node or volume).
+        /// Current magnitude of the problem for each affected subject (such as a node or volume); the unit depends on
+        /// the problem. The mute will not cover anything worse.
         pub extents: BTreeMap<String, u64>,
     }
 }
@@ -50,7 +52,7 @@ record! {
 record! {
     /// Command that unmutes a health problem.
     pub struct EndMute {
-        /// The muted problem, as (problem code, subject).
+        /// The muted health problem, as (problem code, affected subject such as a node or volume).
         pub key: (String, String),
         /// If set, the mute is ended only if it has this expiry time. This keeps the leader from ending a mute that an
         /// operator has just renewed.

@@ -55,7 +55,8 @@ record! {
         pub gone_ms: Option<u64>,
         /// Storage medium set by an operator, overriding the detected one. See [`Device::medium`].
         pub medium: Option<Medium>,
-        /// Placement weight set by an operator, if any. See [`Device::weight`].
+        /// Placement weight set by an operator, if any. It scales the share of data that the device gets relative to
+        /// its capacity. See [`Device::weight`].
         pub weight: Option<u32>,
         /// IOPS capacity set by an operator, or 0 if not set. See [`Device::iops`].
         pub iops: u32,
@@ -111,8 +112,8 @@ record! {
 }
 
 record! {
-    /// Command that records the hardware details reported in heartbeats. The leader has already limited the string
-    /// lengths.
+    /// Command that records the hardware details of disks (such as path, model and serial number) reported in
+    /// heartbeats. The leader has already limited the string lengths.
     pub struct NoteHardware {
         /// New hardware details of the devices for which they have changed.
         pub devices: BTreeMap<DeviceId, Hardware>,
@@ -204,8 +205,9 @@ impl State {
         !command.devices.is_empty() && known.all(|known| known.is_some_and(|known| known.state == DeviceState::Removed))
     }
 
-    /// Refuses every device of a node that has only removed devices. The node is not registered, because its record
-    /// would raise an alert again.
+    /// Builds the response to the registration of a node whose devices have all been removed by an operator: every
+    /// device is refused. The node is not registered either, because it would be reported as down again once it is
+    /// stopped.
     pub(super) fn refuse_removed_node(&self, command: &RegisterNode) -> Outcome {
         let refuse = |device: &DeviceRegistration| {
             let text = format!(

@@ -27,7 +27,8 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
     /// Computes the effect of stopping `devices`, by counting the replicas that remain.
     ///
     /// A replica remains if it is in sync, `is_sound` is true for it, its device is active, and its node is not in
-    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for its next holder to seal it.
+    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for the next client that attaches
+    /// to fence the previous one.
     pub fn new(state: &'a State, devices: impl IntoIterator<Item = DeviceId>, is_sound: F) -> Self {
         let mut outage = Outage {
             stopped: BTreeSet::new(),
@@ -56,8 +57,8 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
         outage
     }
 
-    /// Adds the devices of `node` to the outage if all its groups keep their quorum. Returns `false` if they would not,
-    /// or if the work limit has been reached.
+    /// Adds the devices of `node` to the hypothetical outage if all groups on them would keep their quorum. Returns
+    /// `false` if they would not, or if `STOP_VISITS_MAX` groups have already been examined.
     pub fn try_stop(&mut self, node: NodeId) -> bool {
         if self.visits >= STOP_VISITS_MAX {
             return false;

@@ -29,7 +29,8 @@ use crate::state::space::Fullness;
 pub(super) struct GroupPlacement {
     /// Working devices that start out in sync; at least a write quorum.
     pub(super) in_sync: Vec<DeviceId>,
-    /// Unavailable devices, used as placeholders for the replicas that cannot be placed now.
+    /// Devices that are currently unavailable, chosen because too few working ones are eligible. They start out of
+    /// sync, and are filled when they return.
     pub(super) stale: Vec<DeviceId>,
 }
 
@@ -41,12 +42,14 @@ struct Candidate<'a> {
     absent: bool,
     device: &'a Device,
     promised_bytes: u128,
-    /// Promised fraction of the device's weighted capacity, times 2²⁰. See [`load`].
+    /// Fraction of the device's capacity (scaled by its placement weight) that its replicas would take if completely
+    /// written, times 2²⁰. See [`load`].
     load: u128,
     copysets: &'a BTreeMap<Vec<DeviceId>, u32>,
 }
 
-/// Returns `promised_bytes` as a fraction of the device's weighted capacity, multiplied by 2²⁰.
+/// Returns `promised_bytes`, the space that the device's replicas would take if completely written, as a fraction of
+/// its capacity scaled by its placement weight. The result is multiplied by 2²⁰.
 fn load(device: &Device, promised_bytes: u128) -> u128 {
     promised_bytes.saturating_mul(1 << 20) / u128::from(device.weighted_bytes())
 }
@@ -65,23 +68,27 @@ pub(super) struct Placer<'a> {
     /// Id of the volume being grown; `None` for a new volume.
     id: Option<VolumeId>,
     floor_iops: u64,
-    /// Among the devices that cannot guarantee the volume's minimum IOPS, the one with the most unreserved IOPS, and
-    /// that amount.
+    /// For the error message: among the devices rejected because they cannot guarantee the volume's minimum IOPS, the
+    /// one with the most unreserved IOPS, as (unreserved IOPS, device).
     short_of_floor: Option<(u64, DeviceId)>,
     replicas: u8,
     write_quorum: u8,
     unresponsive: BTreeSet<&'a DeviceId>,
-    /// The sampled devices, plus the members of the existing replica sets that were considered.
+    /// The devices eligible for the volume's replicas: a pseudo-random sample of the cluster, plus the members of the
+    /// existing replica sets that were considered for reuse.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
-    /// Replica sets created by this placement, which no existing group uses.
+    /// Replica sets (combinations of devices that hold one group) created by this placement, which no existing group
+    /// uses.
     new_sets: BTreeSet<Vec<DeviceId>>,
-    /// Counts of the reasons why devices were rejected from the sample.
+    /// Number of sampled devices rejected for each reason, used to explain a failed placement.
     obstacles: Obstacles,
-    /// Failure domains of the sampled devices that match the volume's rule, including full devices.
+    /// Failure domains of the sampled devices that meet the volume's placement requirements, including devices that are
+    /// too full to be used.
     domains: BTreeSet<Site<'a>>,
 }
 
-/// Cost of using a replica set. Lower is better; fields are compared in order.
+/// Cost of placing a new group on a given set of devices: the number of unavailable devices, the number of nearly full
+/// ones, and their summed load. Lower is better; fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
 struct PlacementCost {
     absent: usize,
@@ -140,8 +147,9 @@ impl<'a> Placer<'a> {
             .collect()
     }
 
-    /// Samples devices until enough are up and cover a failure domain for each replica. If there are too few, it takes
-    /// all devices, so sampling never costs a volume a replica.
+    /// Collects candidate devices, starting at a pseudo-random one, until `PLACEMENT_SAMPLE` of them are up and they
+    /// cover a distinct failure domain for each replica. If that is never reached, all devices are examined, so
+    /// sampling never causes a placement to fail.
     fn sample(&mut self) {
         let spread = self.rule.spread;
         let mut up = 0;
@@ -230,8 +238,9 @@ impl<'a> Placer<'a> {
         Some(set)
     }
 
-    /// Returns an existing replica set to use instead of `fresh`, if `fresh` would exceed the copyset limit of one of
-    /// its devices.
+    /// Returns a replica set (a combination of devices) that existing groups already use, to be used instead of the new
+    /// set `fresh` if one of its devices is already in `COPYSETS_PER_DEVICE` sets. Limiting the number of sets makes it
+    /// less likely that simultaneous device failures lose data.
     fn existing_set(&mut self, fresh: &[DeviceId]) -> Option<Vec<DeviceId>> {
         let counts = fresh.iter().map(|device| self.sets_of(device).count());
         let fewest = counts.clone().min()?;
@@ -253,7 +262,8 @@ impl<'a> Placer<'a> {
         (best <= bound).then_some(set)
     }
 
-    /// Iterates over the replica sets of `device` whose size equals the volume's replica count.
+    /// Iterates over the replica sets (combinations of devices that hold a group) that include `device` and whose size
+    /// equals the volume's replica count.
     fn sets_of(&self, device: &DeviceId) -> impl Iterator<Item = &Vec<DeviceId>> {
         let new = self.new_sets.iter().filter(|set| set.contains(device));
         let all = self.candidates[device].copysets.keys().chain(new);

@@ -16,7 +16,8 @@ use crate::state::model::{Device, DeviceState, State};
 use crate::state::{Outcome, Refusal, is_name};
 
 record! {
-    /// The roles and scope of a principal. Immutable: `--replace` creates a new principal instead.
+    /// The permissions of a principal (a host, person or tool with a credential): its roles, and the tenants or volumes
+    /// that it is restricted to. Immutable: `--replace` creates a new principal instead.
     #[derive(Default)]
     pub struct PrincipalProfile {
         /// Roles granted to the principal.
@@ -33,7 +34,7 @@ record! {
 record! {
     /// Record of a principal: a host, person or tool that has a credential for the cluster.
     pub struct Principal {
-        /// The principal's roles and scope.
+        /// The principal's roles, and the tenants or volumes that it is restricted to.
         pub profile: PrincipalProfile,
         /// Fingerprint of the principal's newest key.
         pub key: Fingerprint,
@@ -55,7 +56,7 @@ record! {
         pub name: String,
         /// Fingerprint of the principal's key.
         pub key: Fingerprint,
-        /// The principal's roles and scope.
+        /// The new principal's roles, and the tenants or volumes that it is restricted to.
         pub profile: PrincipalProfile,
         /// Lifetime of the principal in milliseconds; `None` means that it never expires.
         pub lifetime_ms: Option<u64>,
@@ -63,7 +64,8 @@ record! {
         pub replace: bool,
         /// Whether to replace a node's principal even if that makes a volume unavailable.
         pub force: bool,
-        /// Devices that the proposer considers dead, for the availability check.
+        /// Devices that the proposer considers dead. They count as down in the check that no volume becomes unavailable
+        /// when an existing principal is replaced.
         pub unresponsive: Vec<DeviceId>,
     }
 }
@@ -108,7 +110,8 @@ record! {
         pub name: String,
         /// Whether to proceed even if a volume becomes unavailable without the principal's devices.
         pub force: bool,
-        /// Devices that the proposer considers dead, for the availability check.
+        /// Devices that the proposer considers dead. They count as down in the check that no volume becomes unavailable
+        /// without the revoked principal's devices.
         pub unresponsive: Vec<DeviceId>,
     }
 }
@@ -116,7 +119,8 @@ record! {
 record! {
     /// Command that lets another principal serve a device, after the disk has been moved to that principal's host.
     pub struct AssignDevice {
-        /// UUID of the disk. The assignment covers all its incarnations.
+        /// UUID of the disk. The assignment covers all device records of the disk, including those from before it was
+        /// reformatted.
         pub device: DeviceUuid,
         /// Name of the principal that will serve the device.
         pub name: String,
@@ -129,15 +133,16 @@ impl Principal {
         std::iter::once(self.key).chain(self.old_key)
     }
 
-    /// Returns whether the principal runs a service (node, hypervisor or mover), so that guests or backups depend on
-    /// its keys.
+    /// Returns whether the principal runs a service (a storage node, a hypervisor, or a mover that executes backup
+    /// jobs), so that guests or backups depend on its keys.
     pub fn is_host(&self) -> bool {
         [Role::Node, Role::Hypervisor, Role::Mover]
             .into_iter()
             .any(|role| self.profile.roles.has(role))
     }
 
-    /// Returns the claims to put into the principal's certificate. They never include role `meta`.
+    /// Returns the claims (name, roles, restrictions and expiry) to put into the principal's certificate. They never
+    /// include role `meta`, which only possession of the cluster key confers.
     pub fn claims(&self, name: &str) -> Claims {
         Claims {
             name: name.to_string(),
@@ -293,7 +298,8 @@ impl State {
 
     /// Removes a principal, revokes its keys, and ends its attachments.
     ///
-    /// The replicas of those volumes are marked as unequal, so that a repair worker seals a new generation. Otherwise:
+    /// The replicas of the volumes that it held are marked as possibly different. That makes a repair worker attach
+    /// each volume under a new generation, after which the devices reject the old holder. Otherwise:
     ///
     /// 1. A hypervisor is revoked.
     /// 2. A node restarts while the metadata service is down, and so has no revocation list.

@@ -91,7 +91,7 @@ record! {
 record! {
     /// Command that creates, replaces or deletes a placement profile.
     pub struct SetProfile {
-        /// Name of the profile.
+        /// Name of the placement profile to create, replace or delete.
         pub name: String,
         /// The new definition. `None` deletes the profile, which is refused while a volume uses it.
         pub profile: Option<Profile>,
@@ -102,7 +102,8 @@ record! {
     /// Command that changes the operator settings of a device. Fields that are `None` are left unchanged.
     pub struct UpdateDevice {
         pub device: DeviceId,
-        /// New placement weight, in percent of the device's capacity. See [`Device::weight`].
+        /// New placement weight: the percentage of the device's capacity that placement and balancing take into
+        /// account. See [`Device::weight`].
         pub weight: Option<u32>,
         /// New override of the storage medium. `Some(None)` reverts to the medium that the node detected.
         pub medium: Option<Option<Medium>>,
@@ -135,7 +136,8 @@ impl Device {
         self.attributes.weight.unwrap_or(WEIGHT_MAX)
     }
 
-    /// Returns the device's capacity in bytes scaled by its weight; at least 1.
+    /// Returns the device's capacity in bytes scaled by its placement weight, the operator-set percentage of the
+    /// capacity that placement and balancing take into account. At least 1.
     pub(crate) fn weighted_bytes(&self) -> u64 {
         (self.capacity_bytes / u64::from(WEIGHT_MAX) * u64::from(self.weight())).max(1)
     }
@@ -154,8 +156,8 @@ impl State {
         })
     }
 
-    /// Returns the storage medium that volume `id` belongs on: that of its profile, or else that of a majority of the
-    /// devices in its first group. `None` if neither exists.
+    /// Returns the storage medium that volume `id` belongs on: the one that its placement profile requires, or else
+    /// that of a majority of the devices in its first group. `None` if neither exists.
     ///
     /// The medium is deliberately not stored in the volume's record. Otherwise:
     ///
@@ -182,12 +184,12 @@ impl State {
         Medium::ALL.into_iter().filter(has_device)
     }
 
-    /// Returns the number of volumes that use profile `name`, including those in the trash.
+    /// Returns the number of volumes that use the placement profile `name`, including those in the trash.
     pub fn volumes_in_profile(&self, name: &str) -> u64 {
         self.profile_counts(name).map(|(_, count)| count).sum()
     }
 
-    /// Iterates over (replica count, number of volumes) for the volumes that use profile `name`.
+    /// Iterates over (replica count, number of volumes) for the volumes that use the placement profile `name`.
     fn profile_counts(&self, name: &str) -> impl Iterator<Item = (u8, u64)> {
         let counts = self
             .lookup()
@@ -196,8 +198,8 @@ impl State {
         counts.map(|((_, replicas), count)| (*replicas, *count))
     }
 
-    /// Returns the failure domain level that must separate the replicas of `volume`: that of its profile, or else its
-    /// own.
+    /// Returns the failure domain level that must separate the replicas of `volume`: the one in its placement profile
+    /// (a named set of placement settings) if it has one, or else the one in its own record.
     pub fn spread_of(&self, volume: &Volume) -> Spread {
         let profile = self.settings.profiles.get(&volume.profile);
         profile.map_or(volume.spread, |profile| profile.spread)
@@ -250,7 +252,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Assigns profile `name` to `volume`, or removes the volume's profile if `name` is empty.
+    /// Assigns the placement profile (a named set of replication, device-selection and QoS settings) `name` to
+    /// `volume`, or removes the volume's profile if `name` is empty.
     pub(super) fn assign_profile(&self, id: VolumeId, volume: &mut Volume, name: &str) -> Result<(), Refusal> {
         volume.spread = self.spread_of(volume);
         if !name.is_empty() {
@@ -271,8 +274,8 @@ impl State {
         self.check_floor(id, volume.qos)
     }
 
-    /// Checks that devices of a single medium match the profile in at least `replicas` failure domains. Devices that
-    /// are currently down or full count too.
+    /// Checks that the placement profile can be satisfied: devices of a single storage medium must meet its
+    /// requirements in at least `replicas` failure domains. Devices that are currently down or full count too.
     fn check_fit(&self, name: &str, profile: &Profile, medium: Option<Medium>, replicas: u8) -> Result<(), Refusal> {
         let rule = PlacementRule::of_profile(profile, medium);
         let mut obstacles = Obstacles::default();

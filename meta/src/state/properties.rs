@@ -349,7 +349,8 @@ proptest! {
         }
     }
 
-    /// Replacing a member changes neither the in-sync set nor the rescue set, whatever holders do in between.
+    /// Checks that replacing a lost group member with a spare changes neither the in-sync set nor the rescue set (the
+    /// last in-sync set that had a write quorum), whatever membership changes holders make in between.
     #[test]
     fn a_replacement_leaves_alone_what_counts(story in any_scenario()) {
         let mut fixture = Fixture::new(6);

@@ -1,9 +1,10 @@
-//! QoS settings of volumes (limits, weights, and floors, which are guaranteed minimum IOPS), and admission control for
-//! floors (rule Q4).
+//! QoS settings of volumes (rate limits, weights for sharing a busy device, and floors, which are guaranteed minimum
+//! IOPS), and admission control so that no device guarantees more IOPS than it can deliver (rule Q4).
 //!
-//! Each volume keeps a copy of its inherited defaults. So a change raises the volume's revision, which notifies its
-//! holder, and its descriptor carries the limits through a metadata recovery. Changed defaults are applied to the
-//! volumes one page at a time.
+//! Each volume keeps a copy of the defaults that it inherits from its placement profile and tenant. So changing a
+//! default raises the revision of each volume's descriptor, which notifies the volume's holder, and the descriptor
+//! carries the limits through a metadata recovery. Changed defaults are applied to the volumes in batches (pages), one
+//! per command.
 
 use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
@@ -30,7 +31,7 @@ record! {
     pub struct VolumeQos {
         /// Settings that an operator has made for this volume. They override the inherited ones.
         pub own: Qos,
-        /// Defaults copied from the volume's profile and tenant.
+        /// Default QoS settings, copied from the volume's placement profile and its tenant.
         pub inherited: Qos,
     }
 }
@@ -46,16 +47,16 @@ record! {
 }
 
 record! {
-    /// Command that applies changed default QoS limits to one page of volumes.
+    /// Command that applies changed default QoS limits to the next batch of volumes, in order of volume id.
     pub struct InheritLimits {
-        /// First volume id of the page. The command does nothing unless this is the next page due.
+        /// First volume id of the batch to update. The command does nothing unless this batch is the next one due.
         pub from: VolumeId,
     }
 }
 
 impl VolumeQos {
-    /// Returns the settings in effect: the volume's own, with inherited defaults for the rest. The IOPS limit caps the
-    /// floor, since the two may come from different sources.
+    /// Returns the QoS settings in effect: the volume's own, with inherited defaults for the rest. The guaranteed
+    /// minimum IOPS is capped at the IOPS limit, since the two may come from different sources and conflict.
     pub fn effective(self) -> Qos {
         let mut qos = self.own.or(self.inherited);
         if let limit @ 1.. = qos.rates.iops.per_second {
@@ -104,8 +105,8 @@ impl State {
             || self.floors_on(device) + floor <= self.devices[device].floors_max()
     }
 
-    /// Returns the current default QoS settings for `volume`: those of its profile, falling back to those of its
-    /// tenant.
+    /// Returns the current default QoS settings for `volume`: those of its placement profile, falling back to those of
+    /// its tenant.
     pub(super) fn defaults_of(&self, volume: &Volume) -> Qos {
         let of_profile = self.settings.profiles.get(&volume.profile).map(|it| it.qos);
         let of_tenant = self.tenants.get(&volume.tenant).map(|it| it.qos);
@@ -173,8 +174,9 @@ impl State {
         }
     }
 
-    /// Applies `change` to the default QoS settings, and propagates it to the first page of volumes. Fails without any
-    /// effect if a volume on that page for which `concerns` is true cannot get its floor.
+    /// Applies `change` to the default QoS settings, and propagates it to the first batch of volumes; later commands
+    /// update the rest. Fails without any effect if a volume in that batch for which `concerns` is true cannot get its
+    /// new guaranteed minimum IOPS.
     pub(super) fn change_defaults(
         &mut self,
         concerns: impl Fn(&Volume) -> bool,
@@ -206,8 +208,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Applies the current defaults to the page of volumes that starts at `from`. Returns the volumes that had to keep
-    /// their old floor, with the reason.
+    /// Applies the current default QoS settings to the batch of volumes that starts at id `from`. Returns the volumes
+    /// whose guaranteed minimum IOPS could not be raised and so stays unchanged, each with the reason.
     fn inherit_from(&mut self, from: VolumeId) -> Vec<(VolumeId, Refusal)> {
         let ids = Vec::from_iter(self.volumes.range(from..).map(|(id, _)| *id).take(INHERIT_PAGE + 1));
         self.settings.inherit_from = ids.get(INHERIT_PAGE).copied();

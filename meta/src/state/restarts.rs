@@ -13,7 +13,8 @@ use super::outage::Outage;
 use super::upgrade::ProcessRef;
 use super::{Outcome, Refusal, State};
 
-/// A process whose restart needs a reservation.
+/// A metadata server or storage node. During a rolling upgrade its restart must be reserved first, so that too many do
+/// not go down at once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Server {
     /// A metadata server, by Raft member id.
@@ -55,13 +56,15 @@ record! {
     pub struct ReserveRestart {
         /// The servers to restart, all on one host.
         pub servers: BTreeSet<Server>,
-        /// Random token that identifies the caller. See [`Reservation::token`].
+        /// Random token that identifies the caller as the owner of the reservation. See [`Reservation::token`].
         pub token: u64,
         /// Maximum duration of the reservation in milliseconds.
         pub duration_ms: u64,
-        /// Whether to proceed even if volumes pause that have all their replicas, but too few to tolerate the restart.
+        /// Whether to allow the restart even if it pauses the I/O of volumes that are healthy but were created with too
+        /// few replicas to tolerate it.
         pub allow_pause: bool,
-        /// Devices that the proposer sees as unresponsive. The availability check treats them as down.
+        /// Devices that the proposer sees as unresponsive. They count as down in the check that all volumes stay
+        /// available during the restart.
         pub unresponsive: BTreeSet<DeviceId>,
     }
 }
@@ -86,7 +89,8 @@ impl State {
         }
     }
 
-    /// Returns whether this same request has already been granted, so that it is a retry after a lost response.
+    /// Returns whether all servers in `request` are already reserved for restart with the request's token, which makes
+    /// it a retry after a lost response.
     pub(crate) fn has_granted(&self, request: &ReserveRestart) -> bool {
         let is_own = |server| {
             self.upgrade
@@ -97,7 +101,8 @@ impl State {
         request.servers.iter().all(is_own)
     }
 
-    /// Fails with `would-stop` if `server` is `Some`: a server whose pending restart blocks the request.
+    /// Fails with `would-stop`, asking the caller to wait, if `server` is `Some`. The caller passes a server whose
+    /// restart is reserved but has not happened yet, and which must restart before the current operation may proceed.
     pub(super) fn await_restart(&self, server: Option<Server>) -> Result<(), Refusal> {
         let Some(who) = server.map(|it| self.process_ref(it)) else {
             return Ok(());
@@ -107,7 +112,9 @@ impl State {
         ))
     }
 
-    /// Checks that no other reservation conflicts with `request`, and that all volumes stay available without its servers.
+    /// Checks that the servers in `request` may restart now, and that all volumes stay available while they are down.
+    /// Fails if another caller has reserved the restart of one of them, of a node that shares a group with one of them
+    /// or, for a metadata server, of any other metadata server.
     pub(crate) fn check_restart_of(
         &self,
         request: &ReserveRestart,

@@ -12,15 +12,16 @@ use crate::state::principals::Principal;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// The cluster's former root keys and any root rotation in progress. Outside a rotation, the current root is only
-    /// in the credentials.
+    /// The cluster's former root keys (which sign certificates and access tokens), and any rotation of the root key in
+    /// progress. Outside a rotation, the current root key is not stored here, but only in the credential files.
     #[derive(Default)]
     pub struct RootHistory {
         /// The root rotation in progress, if any.
         pub change: Option<RootChange>,
         /// Root keys that have been replaced, oldest first.
         pub former: Vec<PublicKey>,
-        /// Number of keys that root rotations have removed from the front of the revocation list.
+        /// Number of entries that root key rotations have removed from the front of the list of revoked keys. Added to
+        /// an index into that list, it gives the position among all keys ever revoked.
         pub revoked_dropped: u32,
     }
 }
@@ -30,14 +31,16 @@ record! {
     pub struct RootChange {
         /// The command that started the rotation, with the old and new root keys.
         pub roots: RotateRoot,
-        /// Number of keys that were revoked before the new root signed anything. `None` in step 1, and set from step 2
-        /// on.
+        /// Length of the list of revoked keys when the new root key began signing (step 2 of the rotation); `None`
+        /// before that. These keys have certificates only from the old root, so they leave the list when the rotation
+        /// ends.
         pub revoked_before: Option<u32>,
     }
 }
 
 record! {
-    /// Command that starts step 1 of a root key rotation, or restarts it with a different new root.
+    /// Command that starts a rotation of the cluster's root key with step 1, in which all processes learn to accept the
+    /// new key as well. During step 1, it restarts the rotation with a different new key.
     pub struct RotateRoot {
         /// The root key being replaced.
         pub old: PublicKey,
@@ -49,18 +52,19 @@ record! {
 }
 
 record! {
-    /// Command that records that a credential file has reached a step of the root key rotation.
+    /// Command that records that a credential file has been updated for a step of the root key rotation. The rotation
+    /// advances only when all files have been updated.
     pub struct NoteRootStep {
         /// Fingerprint of the key in the credential file.
         pub key: Fingerprint,
-        /// The rotation step that the file has reached.
+        /// The step of the root key rotation that the credential file has been updated for.
         pub step: RootStep,
     }
 }
 
 record! {
-    /// Command that finishes a step of the root key rotation. The proposer has verified that all participants have
-    /// reached the step.
+    /// Command that finishes a step of the root key rotation and starts the next. The proposer has verified that all
+    /// servers, clients and credential files have reached the step.
     pub struct EndRootStep {
         /// The step to finish. The command does nothing if the cluster is at another step.
         pub step: RootStep,
@@ -78,7 +82,8 @@ impl RootChange {
         Roots(vec![self.roots.old, self.roots.new])
     }
 
-    /// Returns the rotation step that all participants must reach next.
+    /// Returns the current step of the root key rotation, which all servers, clients and credential files must reach
+    /// before it can advance.
     pub fn step(&self) -> RootStep {
         RootStep::of(
             &self.both(),
@@ -88,19 +93,21 @@ impl RootChange {
 }
 
 impl State {
-    /// Returns the step that all participants must reach while a root rotation is in progress, and otherwise `None`.
+    /// Returns the current step of the root key rotation, which all servers, clients and credential files must reach
+    /// before it can advance. `None` if no rotation is in progress.
     pub fn root_step(&self) -> Option<RootStep> {
         self.root.change.as_ref().map(RootChange::step)
     }
 
-    /// Returns whether the principal's credential file has reached the current root rotation step. Always true for
-    /// files with the cluster key, which are distributed by hand.
+    /// Returns whether the principal's credential file has been updated for the current step of the root key rotation.
+    /// Always true for files that contain the cluster key, because an operator distributes those by hand.
     pub(crate) fn is_refreshed(&self, principal: &Principal) -> bool {
         let mut in_use = principal.keys().take(if principal.is_key_used { 1 } else { 2 });
         principal.profile.roles.has(Role::Meta) || in_use.all(|key| self.refreshed.contains_key(&key))
     }
 
-    /// Records that the credential file of `key` has reached the current root rotation step, or is just being created.
+    /// Records that the credential file of `key` is up to date for the current step of the root key rotation, because
+    /// it was updated or is just being created. Does nothing if no rotation is in progress.
     pub(super) fn note_refreshed(&mut self, key: Fingerprint) {
         if let Some(step) = self.root_step() {
             self.refreshed.insert(key, step);
@@ -179,8 +186,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns the revoked keys that a caller is missing if it has the first `known` keys ever revoked, preceded by the
-    /// number of keys revoked before those returned.
+    /// Returns the part of the revocation list that a peer lacks if it already has the first `known` keys ever revoked.
+    /// The result is (number of keys revoked before the returned ones, the missing keys).
     pub(crate) fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
         let dropped = self.root.revoked_dropped as usize;
         let start = known.saturating_sub(dropped).min(self.revoked.len());

@@ -1,6 +1,8 @@
-//! A sample of each command and each record of the state, for the golden files.
+//! Builds a sample of each command and each record of the state, for the golden files with which tests detect changes
+//! of the persistent format.
 //!
-//! The macros that declare a record also make its sample, so none can be forgotten. Each list and option has content.
+//! The macros that declare a record also generate its sample, so none can be forgotten. Every list and option in a
+//! sample is non-empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -24,10 +26,12 @@ use super::model::{State, Volume};
 use super::recovery::Recovery;
 use super::restarts::Server;
 
-/// What bytes do not show: the order of the fields of each record, and the number of each variant.
+/// Lines of text that describe the parts of the format which sample bytes do not reveal: the field order of each
+/// record, and the number of each enum variant. Compared with golden files to detect format changes.
 pub type SchemaFacts = BTreeSet<String>;
 
-/// One of each command.
+/// Returns one sample of each command, for the golden files that detect format changes. Adds the field order and
+/// variant numbers of their types to `facts`.
 pub fn commands(facts: &mut SchemaFacts) -> Vec<Logged> {
     let by: Option<_> = Sample::sample(2, facts);
     let logged = |command| Logged {
@@ -38,7 +42,8 @@ pub fn commands(facts: &mut SchemaFacts) -> Vec<Logged> {
     Command::samples(facts).into_iter().map(logged).collect()
 }
 
-/// A state with every kind of record. It contradicts itself, so it can only be written.
+/// Returns a sample state at feature level `level` that contains every kind of record, for the golden files that detect
+/// format changes. The sample violates the state's invariants, so it can be encoded but not decoded.
 pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     let mut state = State {
         feature_level: level,
@@ -55,13 +60,15 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     state
 }
 
-/// What devices keep of a volume.
+/// Returns a sample volume descriptor (the signed summary of a volume's record that devices store), for the golden
+/// files that detect format changes.
 pub fn descriptor(facts: &mut SchemaFacts) -> Descriptor {
     let root = ClusterKey([1; 32]).root();
     Volume::sample(1, facts).descriptor(VolumeId(2), &root, ClusterId([3; 16]), ClusterIncarnation(4))
 }
 
-/// What members of different versions must agree on: all but the words of events.
+/// Returns `state` without its events, for comparing the states of metadata servers that run different program
+/// versions. They must agree on everything except the message texts of events.
 pub fn without_events(state: State) -> State {
     State {
         events: Map::default(),
@@ -69,12 +76,13 @@ pub fn without_events(state: State) -> State {
     }
 }
 
-/// A value that depends only on a seed.
+/// A type that can build a deterministic sample value from a seed, for the golden files that detect format changes.
 pub(crate) trait Sample: Sized {
     fn sample(seed: u8, facts: &mut SchemaFacts) -> Self;
 }
 
-/// Notes all variants of an enum, and returns that with the lowest number.
+/// Adds the name and number of each variant of the enum `name` to `facts`, and returns the variant with the lowest
+/// number as its sample.
 pub(crate) fn variant<T: Copy + Debug>(name: &str, facts: &mut SchemaFacts, all: &[(u8, T)]) -> T {
     facts.extend(all.iter().map(|(number, it)| format!("{name}::{it:?} = {number}")));
     all.iter().min_by_key(|it| it.0).expect("an enum has variants").1
@@ -127,7 +135,7 @@ samples! {
     [] Version => |seed, _| Version::from_bits(seed.into());
     [] Layout => |_, _| Layout::fixed(3);
     [] ChecksumAlgorithm => |_, _| ChecksumAlgorithm::Crc32;
-    // The samples of messages have these in full.
+    // The golden samples of the protocol messages cover these types in full.
     [] ViewTable => |_, _| ViewTable::first().clone();
     [] StampedTable => |_, _| StampedTable::default();
     [] GroupConfig => |_, _| GroupConfig::default();

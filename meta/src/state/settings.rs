@@ -25,25 +25,26 @@ record! {
         pub slow_after_ms: u64,
         /// Time in milliseconds for which a guest's holder must be unresponsive before it is considered dead.
         pub dead_after_ms: u64,
-        /// Time in milliseconds for which all processes must support the next feature level before the leader raises it
-        /// automatically; 0 for never.
+        /// Delay in milliseconds before the leader finishes a rolling upgrade automatically by raising the cluster's
+        /// feature level, counted from when all processes support the next level; 0 for never.
         pub finish_upgrade_after_ms: u64,
         /// Whether trashed volumes and scheduled snapshots may be deleted early when devices are full.
         pub purge_when_full: bool,
-        /// Overcommit limit: the space that a pool may promise to volumes, in percent of its capacity.
+        /// Overcommit limit for thin provisioning: the space that all replicas in a pool (the devices of one storage
+        /// medium) would take if completely written, in percent of the pool's capacity.
         pub overcommit_percent: u32,
         /// Whether exceeding the overcommit limit is refused. Otherwise the response only carries a warning.
         pub refuse_overcommit: bool,
         /// Whether balancing is paused. Replicas then move only for repairs, drains and failure domain separation.
         pub balance_paused: bool,
-        /// Placement profiles, by name.
+        /// Placement profiles (named sets of replication, device-selection and QoS settings for volumes), by name.
         pub profiles: BTreeMap<String, Profile>,
         /// While changed default QoS limits are being propagated: the first volume id that may still have the old
         /// defaults.
         pub inherit_from: Option<cairn_proto::ids::VolumeId>,
         /// Schedules that select volumes by label, by schedule name.
         pub schedules: BTreeMap<String, LabelSchedule>,
-        /// Muted health problems, by (problem code, subject).
+        /// Health problems that an operator has muted, by (problem code, affected subject such as a node or volume).
         pub mutes: BTreeMap<(String, String), super::mutes::Mute>,
     }
 }
@@ -72,20 +73,25 @@ record! {
     /// Command that changes cluster settings. Fields that are `None` are left unchanged.
     #[derive(Default)]
     pub struct ChangeSettings {
-        /// New time for which a device may be down before a rebuild. See [`Settings::rebuild_after_ms`].
+        /// New time in milliseconds for which a device may be down before its replicas are rebuilt elsewhere. See
+        /// [`Settings::rebuild_after_ms`].
         pub rebuild_after_ms: Option<u64>,
-        /// New retention time of the trash. See [`Settings::trash_keep_ms`].
+        /// New time in milliseconds for which a deleted volume stays in the trash. See [`Settings::trash_keep_ms`].
         pub trash_keep_ms: Option<u64>,
-        /// New time after which a slow device is reported. See [`Settings::slow_after_ms`].
+        /// New time in milliseconds for which a device must be slow before that is reported as a problem. See
+        /// [`Settings::slow_after_ms`].
         pub slow_after_ms: Option<u64>,
-        /// New time after which an unresponsive holder is considered dead. See [`Settings::dead_after_ms`].
+        /// New time in milliseconds after which an unresponsive holder is considered dead. See
+        /// [`Settings::dead_after_ms`].
         pub dead_after_ms: Option<u64>,
-        /// New delay before an upgrade is finished automatically. See [`Settings::finish_upgrade_after_ms`].
+        /// New delay in milliseconds before a rolling upgrade is finished automatically; 0 for never. See
+        /// [`Settings::finish_upgrade_after_ms`].
         pub finish_upgrade_after_ms: Option<u64>,
         /// Whether to purge the trash and scheduled snapshots early when devices are full. See
         /// [`Settings::purge_when_full`].
         pub purge_when_full: Option<bool>,
-        /// New overcommit limit, in percent of a pool's capacity. See [`Settings::overcommit_percent`].
+        /// New overcommit limit for thin provisioning, in percent of the capacity of a pool (the devices of one storage
+        /// medium). See [`Settings::overcommit_percent`].
         pub overcommit_percent: Option<u32>,
         /// Whether exceeding the overcommit limit is refused. See [`Settings::refuse_overcommit`].
         pub refuse_overcommit: Option<bool>,

@@ -16,7 +16,8 @@ use crate::state::recovery::Recovery;
 use crate::state::versions::HISTORY_LEVEL;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
-/// Format version of the stream of parts. It is independent of the feature level.
+/// Version of the container format of a serialised `State`: a stream of checksummed parts. Independent of the cluster's
+/// feature level, which determines the fields inside.
 pub const STATE_FORMAT: u16 = 3;
 
 /// Error in decoding a serialised `State`.
@@ -28,10 +29,11 @@ pub enum StateError {
     /// The input has a different format version, given here, than this program reads.
     #[error("the state has format {0}, this version reads {STATE_FORMAT}: run the version that wrote it")]
     Format(u16),
-    /// This program is too old or too new for the state's feature level.
+    /// The state was written at a feature level (a cluster-wide format version) for which this program is too old or
+    /// too new.
     #[error("{0}")]
     Level(#[from] LevelError),
-    /// The checksum of a part does not match.
+    /// A checksum in the serialised state does not match its data.
     #[error("the state is damaged: its checksum does not match")]
     Checksum,
     /// The input is truncated or cannot be decoded.
@@ -179,8 +181,8 @@ pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level)
     Ok((reader, level))
 }
 
-/// Checks that a program at feature level `program` can use a state at level `discovered`. A state has no level before its
-/// first command, and then always passes.
+/// Checks that a program whose feature level (format version) is `program` can use a state at level `found`. A state
+/// has no level before its first command, and then always passes.
 pub(crate) fn check_level(program: Level, found: Level) -> Result<(), LevelError> {
     if found < Level::FIRST {
         return Ok(());

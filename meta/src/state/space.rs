@@ -21,7 +21,8 @@ use crate::limits::{
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Usage history for forecasts: for each pool (storage medium), the used bytes at the first report of each Unix day.
+/// Usage history for forecasting when devices will be full: maps each storage medium and day (counted from the Unix
+/// epoch) to the bytes used on all devices of that medium at the day's first report.
 pub(crate) type UsageDays = BTreeMap<Option<Medium>, BTreeMap<u64, u64>>;
 
 /// Classification of how full a device is.
@@ -67,8 +68,8 @@ impl Device {
     }
 }
 
-/// Space that a pool (all devices of one medium) has promised to volumes, and its capacity. Both figures count all
-/// replicas.
+/// Thin-provisioning totals of a pool (all devices of one storage medium): the space that its volumes would take if
+/// completely written, and its capacity. Both figures count all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Commitment {
     /// Bytes that the pool's volumes would take if they were completely written.
@@ -78,24 +79,28 @@ pub struct Commitment {
 }
 
 impl Commitment {
-    /// Returns how many bytes of a volume of `size_bytes` would fit if all volumes filled up in the same proportion.
+    /// Returns how many bytes of a thin-provisioned volume of `size_bytes` are backed by real capacity, assuming that
+    /// all volumes in the pool fill up in the same proportion.
     pub fn covered_bytes(&self, size_bytes: u64) -> u64 {
         let total = self.promised_bytes.max(self.capacity_bytes).max(1);
         (u128::from(size_bytes) * u128::from(self.capacity_bytes) / u128::from(total)) as u64
     }
 
-    /// Returns whether the promised bytes exceed `percent` % of the capacity.
+    /// Returns whether the space that the pool's volumes would take if completely written exceeds `percent` % of its
+    /// capacity.
     pub fn exceeds(&self, percent: u32) -> bool {
         u128::from(self.promised_bytes) * 100 > u128::from(self.capacity_bytes) * u128::from(percent)
     }
 }
 
-/// Running totals of promised bytes and capacity for each pool, so that creating a volume need not scan all devices.
+/// Running totals for each storage medium: the bytes that its volumes would take if completely written, and the
+/// capacity of its devices. Kept so that the overcommit check for a new volume need not scan all devices.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Commitments(BTreeMap<Option<Medium>, [i128; 2]>);
 
 impl Commitments {
-    /// Updates the totals for one changed device. `change` holds the device and its promised bytes, before and after.
+    /// Updates the overcommit totals for one changed device. `change` holds the device and the bytes that its replicas
+    /// would take if completely written, before and after the change.
     pub(super) fn apply_change(&mut self, change: [(Option<&Device>, Option<&u128>); 2]) {
         for ((device, promise), sign) in change.into_iter().zip([-1, 1]) {
             let Some(device) = device else { continue };
@@ -138,8 +143,8 @@ struct Domain {
 }
 
 impl State {
-    /// Returns the promised space and the capacity of the pool for `medium`. Devices of unknown medium count towards
-    /// every pool.
+    /// Returns the space that the volumes on devices of `medium` would take if completely written, and the capacity of
+    /// those devices. Devices of unknown medium count towards every medium.
     pub fn commitment(&self, medium: Option<Medium>) -> Commitment {
         let pools = self.lookup().commitments.0.iter();
         let counted = pools.filter(|(own, _)| medium.zip(**own).is_none_or(|(wanted, own)| wanted == own));
@@ -151,8 +156,8 @@ impl State {
         }
     }
 
-    /// Checks that the pool for `medium` stays within the overcommit limit if it promises `bytes` more on each of
-    /// `replicas` replicas.
+    /// Checks that the devices of `medium` stay within the thin-provisioning overcommit limit if a volume with
+    /// `replicas` replicas is created with, or grown by, `bytes`.
     pub(super) fn check_overcommit(&self, medium: Option<Medium>, bytes: u64, replicas: u8) -> Result<(), Refusal> {
         if !self.settings.refuse_overcommit {
             return Ok(());
@@ -176,8 +181,9 @@ impl State {
         Err(Refusal::new(Code::Overcommitted, message))
     }
 
-    /// Returns a space summary of each pool, excluding devices for which `is_lost` is true. Scans all devices.
-    /// `leftover` gives the used bytes that a device is about to free, which count as writable.
+    /// Returns a space summary of each pool (the devices of one storage medium), excluding devices for which `is_lost`
+    /// is true. Scans all devices. `leftover` gives the used bytes that a device is about to free, which count as
+    /// writable.
     pub fn pools(&self, is_lost: impl Fn(&DeviceId) -> bool, leftover: impl Fn(&DeviceId) -> u64) -> Vec<Pool> {
         let mut by_medium: BTreeMap<Option<Medium>, Vec<(&DeviceId, &Device)>> = BTreeMap::new();
         for (id, device) in &self.devices {
@@ -222,8 +228,9 @@ impl State {
             || self.nodes.values().any(|node| node.draining.is_some())
     }
 
-    /// Sums up `devices` by failure domain, at the widest level that has one domain per replica. Placement uses that
-    /// level, and balancing preserves it.
+    /// Sums up the space of `devices` by failure domain. Uses the widest level (room, rack, host or device) that has
+    /// enough domains for the default replica count, because placement spreads replicas at that level and balancing
+    /// preserves it.
     fn domains(&self, devices: &[(&DeviceId, &Device)]) -> Vec<Domain> {
         let usable = Vec::from_iter(devices.iter().filter_map(|(id, device)| {
             let node = self.nodes.get(&device.node)?;
@@ -252,7 +259,8 @@ impl State {
         domains.into_values().collect()
     }
 
-    /// Records the used bytes of each pool, if this is the first report of the day.
+    /// Records the bytes used on the devices of each storage medium, for the forecast of when they will be full. Does
+    /// nothing if today's sample has already been taken.
     pub(super) fn sample_usage(&mut self, time_ms: u64) {
         let today = time_ms / DAY_MS;
         if self.usage_days.values().any(|days| days.contains_key(&today)) {
@@ -287,8 +295,9 @@ impl State {
     }
 }
 
-/// Returns the most data that fits with `replicas` replicas into failure domains whose available bytes are `rooms`.
-/// Each domain holds at most one replica, so the surplus of a large domain is unusable.
+/// Returns the maximum bytes of volume data that can be stored with `replicas` replicas, given the available bytes of
+/// each failure domain in `rooms`. Each domain holds at most one replica of any data, so the surplus of a large domain
+/// is unusable.
 fn fitting(mut rooms: Vec<u64>, replicas: u64) -> u64 {
     rooms.sort_unstable();
     let mut rest = rooms.iter().copied().fold(0, u64::saturating_add);

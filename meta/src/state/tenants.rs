@@ -43,7 +43,7 @@ record! {
     pub struct Quotas {
         /// Maximum number of volumes.
         pub volumes: Option<u64>,
-        /// Maximum number of snapshots and bookmarks.
+        /// Maximum total number of snapshots and bookmarks (markers of deleted snapshots) of the tenant's volumes.
         pub snapshots: Option<u64>,
         /// Maximum total size of the tenant's volumes, in bytes.
         pub provisioned_bytes: Option<u64>,
@@ -100,8 +100,9 @@ pub(crate) struct QuotaUsage {
 }
 
 impl QuotaUsage {
-    /// Updates `quota_usage` for one volume that changed from `old` to `new`. A rollback to a smaller size frees no quota,
-    /// because it can be undone.
+    /// Updates the per-tenant quota usage in `tallies` for one volume that changed from `old` to `new`. A volume counts
+    /// with the largest size that it has ever had: a rollback to a smaller size frees no quota, because it can be
+    /// undone.
     pub(super) fn apply_change(tallies: &mut Map<String, QuotaUsage>, old: Option<&Volume>, new: Option<&Volume>) {
         if let Some(new) = new.filter(|it| !it.tenant.is_empty()) {
             let tally = tallies.get_or_insert_with(new.tenant.clone(), QuotaUsage::default);

@@ -31,8 +31,8 @@ record! {
         /// Unix time in milliseconds at which the leader purges the volume. `None` (never) after a metadata recovery,
         /// which may have missed that the volume was restored.
         pub until_ms: Option<u64>,
-        /// Whether the volume is retained while it has snapshots. Its time in the trash restarts when the last one is
-        /// deleted.
+        /// Whether the deleted volume is kept, with its snapshots still usable, for as long as it has snapshots. The
+        /// countdown to its purge restarts when the last one is deleted.
         pub when_unused: bool,
     }
 }
@@ -46,7 +46,8 @@ record! {
         pub force: bool,
         /// Whether to retain the volume, with its snapshots still usable, for as long as it has snapshots.
         pub when_unused: bool,
-        /// Set if the proposer considers the volume's guest dead (D7): the turn in which that guest has the volume.
+        /// Set if the proposer considers the volume's guest dead (D7). Holds the turn (the volume's count of grants to
+        /// guests) in which that guest got the volume, so that the finding is ignored after any later grant.
         pub dead: Option<GuestTurn>,
     }
 }
@@ -80,8 +81,9 @@ record! {
 }
 
 impl Volume {
-    /// Returns whether the volume has snapshots for which `when_unused` would retain it. Scheduled snapshots without
-    /// clones do not count: nothing would replace them, so they would retain it forever.
+    /// Returns whether the volume has snapshots that keep it from being purged after a deletion with `when_unused`:
+    /// snapshots with clones, or live ones taken by hand. Other scheduled snapshots do not count, because a deleted
+    /// volume gets no new ones to displace them, so they would keep it forever.
     pub(crate) fn has_lasting_snapshots(&self) -> bool {
         let mut snapshots = self.history.snapshots.values();
         snapshots.any(|it| it.is_cloned() || (it.kind == SnapshotKind::Live && it.schedule.is_empty()))
@@ -91,7 +93,8 @@ impl Volume {
         self.trash.is_some_and(|stay| stay.when_unused) && self.has_lasting_snapshots()
     }
 
-    /// Returns whether users may list, read and clone the volume's snapshots: it is outside the trash, or retained.
+    /// Returns whether users may list, read and clone the volume's snapshots: the volume is outside the trash, or was
+    /// deleted with `when_unused` and is still kept for its snapshots.
     pub(crate) fn offers_snapshots(&self) -> bool {
         self.trash.is_none() || self.is_retained()
     }
@@ -157,8 +160,8 @@ impl State {
         (self.volumes.get(&id)?.api_name(id) == name).then_some(id)
     }
 
-    /// Called after volume `id` has lost a snapshot. If that was the last one retaining the volume, starts its normal
-    /// time in the trash.
+    /// Called after a snapshot of volume `id` was deleted. If the volume itself was deleted earlier and kept only for
+    /// its snapshots, and this was the last of them, starts the normal countdown to its purge from the trash.
     pub(super) fn end_retention(&mut self, time_ms: u64, id: VolumeId) {
         if let Some(volume) = self.volumes.get_mut(&id)
             && let Some(stay) = volume.trash.filter(|stay| stay.when_unused && !volume.is_retained())

@@ -1,4 +1,5 @@
-//! Rolling upgrades: the cluster's feature level, and the program versions that its processes run (rules U1 to U4).
+//! Rolling upgrades: the cluster's feature level (the version of formats and commands that all processes must support),
+//! and the program versions that its processes run (rules U1 to U4).
 //!
 //! Nothing here depends on this program's own level, because old and new members must apply each command identically.
 
@@ -23,15 +24,17 @@ record! {
         pub host: String,
         /// Software version, as printed by `--version`.
         pub version: String,
-        /// Highest feature level that the program supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the program supports.
         pub level: Level,
-        /// Random id of this run, generated at each start.
+        /// Random id of the server's current process, generated at each start. A new id shows that the server has
+        /// restarted.
         pub run: u64,
     }
 }
 
 record! {
-    /// Upgrade state that is not already in the records of nodes, exports and holders.
+    /// State of a rolling upgrade: the metadata servers' versions, the timer for finishing it, and the reserved
+    /// restarts. The versions of nodes, exports and holders are in their own records.
     #[derive(Default)]
     pub struct Upgrade {
         /// The program that each metadata server last reported, by Raft member id.
@@ -45,7 +48,7 @@ record! {
 }
 
 record! {
-    /// Command that records a new run of a metadata server.
+    /// Command that records the host and software version of a metadata server each time its process starts.
     pub struct NoteProgram {
         /// Raft member id of the server.
         pub member: u64,
@@ -119,7 +122,8 @@ impl ProcessVersion<'_> {
 }
 
 impl Command {
-    /// Returns the feature level of the process that this command admits to the cluster, if the command states one.
+    /// If this command lets a process join the cluster (a node, export, client or metadata server) and states the
+    /// highest feature level that the process supports, returns that level.
     fn joining_level(&self) -> Option<Level> {
         let reported = |level: Level| Some(level).filter(|level| *level >= Level::FIRST);
         match self {
@@ -133,8 +137,8 @@ impl Command {
 }
 
 impl State {
-    /// Iterates over the versions of all metadata servers, nodes and exports, running or not. Revoked nodes cannot
-    /// return, and are omitted.
+    /// Iterates over the software versions of all metadata servers, nodes and exports, running or not. Nodes whose
+    /// credential was revoked cannot return, and are omitted.
     pub(crate) fn servers(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         let members = self.members.keys().map(|id| {
             let reported = self.upgrade.members.get(id);
@@ -162,8 +166,8 @@ impl State {
         members.chain(nodes).chain(exports)
     }
 
-    /// Iterates over the feature levels of the clients that hold volumes. Repair workers are omitted, because their
-    /// nodes cover them.
+    /// Iterates over the clients that hold volumes, each with the highest feature level (format version) that it
+    /// supports. Repair workers are omitted, because they run inside storage nodes, whose levels are listed separately.
     pub(crate) fn attached_clients(&self) -> impl Iterator<Item = ProcessVersion<'_>> {
         self.watchlist().clients.values().filter_map(|held| {
             let holder = self.volumes[held.volumes.first()?].holder.as_ref()?;

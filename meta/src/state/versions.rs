@@ -18,7 +18,7 @@ record! {
     pub struct NoteVersion {
         /// Software version, as printed by `--version`.
         pub version: String,
-        /// Feature level that this version supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that this software version supports.
         pub level: Level,
     }
 }

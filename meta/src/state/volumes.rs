@@ -81,8 +81,9 @@ impl State {
             .ok_or_else(|| self.not_served(selector))
     }
 
-    /// Like [`find`](Self::find), for a client that acts under the generation `grant`. Fails if that client must first
-    /// report after a metadata recovery.
+    /// Looks up a volume like [`find`](Self::find), for a client that is attached under the generation `grant`. Fails
+    /// if the attachment may date from before a metadata recovery and the client has not reported it to the recovered
+    /// metadata service yet.
     pub(super) fn find_for_holder(
         &self,
         selector: &VolumeRef,

@@ -9,17 +9,20 @@ use crate::limits::SWEEP_MAX;
 use crate::state::map::{Map, Set};
 use crate::state::model::{State, Volume};
 
-/// A client id together with its principal. The id alone is not enough, because another principal may claim the same
-/// one.
+/// A client id together with the name of the principal (authenticated identity) that uses it. The id alone is not
+/// enough, because clients choose their own ids, and another principal may claim the same one.
 pub(crate) type Client = (ClientId, String);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Watchlist {
-    /// The volumes held by each client, excluding repair workers.
+    /// The volumes that each client has attached. Excludes repair workers (storage nodes that attach a volume only to
+    /// repair it).
     pub(crate) clients: Map<Client, ClientAttachments>,
-    /// Volumes that may need a repair worker even if their groups are healthy and no guest has died.
+    /// Volumes that a storage node may have to attach as a repair worker even if their groups are healthy and no guest
+    /// has died: to compare replicas, flatten a clone, deliver snapshot changes, fence an evicted guest, or allow an
+    /// import to be undone.
     pub(crate) unsettled: Set<VolumeId>,
-    /// Volumes held by a repair worker.
+    /// Volumes held by a repair worker: a storage node that has attached the volume only to repair it.
     pub(crate) in_repair: Set<VolumeId>,
     /// Volumes that an import, copy or restore is filling, or has left incomplete.
     pub(crate) unfinished: Set<VolumeId>,
@@ -28,7 +31,8 @@ pub(crate) struct Watchlist {
     pub(crate) ageing: Set<VolumeId>,
     /// Volumes with a locked snapshot.
     pub(crate) locked: Set<VolumeId>,
-    /// Volumes with a snapshot that the devices have not yet confirmed as frozen.
+    /// Volumes with a snapshot that the devices have not yet confirmed as frozen, that is, complete and closed to new
+    /// content.
     pub(crate) unconfirmed: Set<VolumeId>,
     /// Volumes with a public snapshot.
     pub(crate) public: Set<VolumeId>,
@@ -36,7 +40,7 @@ pub(crate) struct Watchlist {
     pub(crate) scheduled: Set<VolumeId>,
     /// Volumes with schedules of their own, or with labels that a schedule could select.
     pub(crate) schedulable: Set<VolumeId>,
-    /// Ids of clones, by their origin snapshot (volume id, layer).
+    /// Ids of the clones of each snapshot, keyed by (volume id, layer number of the snapshot).
     pub(crate) clones: Map<(VolumeId, Layer), BTreeSet<VolumeId>>,
     /// Principals that have two keys because a key rotation is in progress.
     pub(crate) rotating: Set<String>,
@@ -124,7 +128,8 @@ impl Watchlist {
 }
 
 impl Volume {
-    /// Returns the client id and principal of the volume's holder, unless the holder is a repair worker.
+    /// Returns the client id and principal name of the volume's holder. `None` if there is no holder, or it is a repair
+    /// worker (a storage node that attaches only to repair).
     pub(crate) fn client(&self) -> Option<Client> {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker)?;
         Some((holder.client, holder.principal.clone()))

@@ -67,8 +67,8 @@ impl HeldSender {
         }
     }
 
-    /// Processes the digest of the leader's copy from a heartbeat response. An unexpected digest causes the entire list
-    /// to be resent.
+    /// Processes `copy` from a heartbeat response: the digest of the leader's copy of this node's attachment list. An
+    /// unexpected digest causes the entire list to be resent.
     pub fn handle_response(&mut self, copy: u64) {
         let (page, expected) = std::mem::take(&mut self.sent);
         if copy == expected {

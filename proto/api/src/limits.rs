@@ -4,22 +4,26 @@
 pub const VOLUMES_MAX: usize = 1_000_000;
 /// Maximum number of damaged volumes reported in one node heartbeat.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
-/// Maximum number of attachment changes in one node heartbeat.
+/// Maximum number of added or removed volume attachments that one node heartbeat reports.
 pub const HELD_VOLUMES_MAX: usize = 4096;
-/// Maximum size of a heartbeat sent through a relay server. Larger ones go directly to the leader.
+/// Maximum size of a heartbeat sent through a relay (a metadata server that forwards heartbeats to the leader). Larger
+/// ones go directly to the leader.
 pub const RELAYED_BYTES_MAX: usize = 16 << 10;
-/// Timeout for a relay server's response to a node's heartbeat.
+/// Timeout for the response of a relay (a metadata server that forwards heartbeats to the leader) to a node's
+/// heartbeat.
 pub const RELAY_TIMEOUT_MS: u64 = 1000;
-/// Per-server timeout when a node resends a heartbeat after its relay failed.
+/// Per-server timeout when a node resends a heartbeat to the leader, after the metadata server that should have relayed
+/// it failed.
 pub const RELAY_FALLBACK_MS: u64 = 2000;
-/// Number of heartbeats that a node sends directly to the leader after its relay failed.
+/// Number of heartbeats that a node sends directly to the leader after its relay (the metadata server that normally
+/// forwards them) failed.
 pub const RELAY_SHUNNED_HEARTBEATS: u32 = 30;
-/// Maximum number of entries in each list of an export's guest report.
+/// Maximum number of entries in each list of the report in which an export describes its guests to meta.
 pub const REPORTED_GUESTS_MAX: usize = 1024;
 /// Maximum number of concurrent requests on one gRPC connection.
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
-/// Maximum number of concurrent repair tasks on one node, including urgent ones that a caller is waiting for. The extra
-/// slot is needed because ordinary repairs can take hours.
+/// Maximum number of concurrent repair tasks on one node, including urgent ones that a caller is waiting for. One more
+/// than the ordinary limit, so that an urgent task need not wait for ordinary repairs, which can take hours.
 pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// Maximum number of volumes that one node repairs concurrently.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
@@ -40,18 +44,18 @@ pub const LOAD_INTERVAL_MIN: std::time::Duration = std::time::Duration::from_sec
 pub const LOAD_INTERVAL_MAX: std::time::Duration = std::time::Duration::from_secs(300);
 /// Maximum number of volumes or devices in one load report.
 pub const LOAD_SAMPLES_MAX: usize = 128;
-/// Maximum number of devices listed in a volume's load sample.
+/// Maximum number of devices for which a load report lists one volume's I/O statistics.
 pub const LOAD_PATHS_MAX: usize = 8;
-/// Maximum number of volumes listed in a device's load sample.
+/// Maximum number of volumes for which a load report lists their share of one device's load.
 pub const LOAD_SHARES_MAX: usize = 5;
 
 /// Maximum number of backup jobs that one mover (backup worker process) runs concurrently.
 pub const JOBS_PER_MOVER_MAX: usize = 4;
-/// Maximum number of backup stores per mover, and per cluster.
+/// Maximum number of backup stores per mover (backup worker process), and per cluster.
 pub const STORES_MAX: usize = 16;
 /// Maximum length of a backup store's name.
 pub const STORE_NAME_BYTES_MAX: usize = 32;
-/// Maximum number of damaged backup series that one job reports.
+/// Maximum number of damaged backup series (a series is all backups of one volume) that one job reports.
 pub const DAMAGED_SERIES_MAX: usize = 64;
 /// Maximum stored length of a text about a job, such as its failure message.
 pub const JOB_TEXT_BYTES_MAX: usize = 2048;

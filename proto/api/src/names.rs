@@ -4,7 +4,7 @@
 pub const METADATA: &str = "_metadata";
 /// Suffix of a volume's name until its restore from a backup is complete.
 pub const RESTORING: &str = ".restoring";
-/// Backup name that refers to the newest backup of a series.
+/// Reserved backup name that refers to the newest backup of a volume.
 pub const LATEST: &str = "latest";
 
 /// Returns the full name for a new or renamed volume: `tenant/name`, unless `name` already contains a `/` or `tenant`

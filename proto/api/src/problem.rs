@@ -99,7 +99,8 @@ impl Problem {
         }
     }
 
-    /// Sets the problem's magnitude. A muted problem is unmuted when this value increases.
+    /// Sets the problem's magnitude, such as the number of affected objects. A problem that an operator has muted is
+    /// reported again when this value increases.
     #[must_use]
     pub fn with_extent(self, extent: u64) -> Problem {
         Problem { extent, ..self }

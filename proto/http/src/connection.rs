@@ -42,8 +42,8 @@ pub trait Policy: Send + Sync + 'static {
     /// Returns the TLS configuration for a new connection, or `None` if the port uses plain HTTP.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
-    /// Returns the request if it is accepted. Otherwise returns a response, which is sent under the limits for
-    /// unauthenticated peers.
+    /// Authenticates an HTTP request from the client at `from`. Returns the request if it is accepted. Otherwise
+    /// returns the error response, which is sent under the limits for unauthenticated peers.
     fn admit(&self, request: Request, from: SocketAddr) -> impl Future<Output = Result<Request, Response>> + Send;
 
     /// Returns the response for a client that sends plain HTTP to a TLS port.

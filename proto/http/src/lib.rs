@@ -57,7 +57,8 @@ impl Drop for MetricsServer {
 /// Starts recording this process's metrics and serves them at `/metrics`. TLS uses the newest key of `identity`. May be
 /// called again for another address, because the recorder is shared. Must be called within a tokio runtime.
 ///
-/// If the port is in use, binding is retried in the background: a port conflict must not cost a guest its disk.
+/// If the port is in use, binding is retried in the background instead of failing, so that a conflict over the metrics
+/// port does not stop a process that serves VM disks.
 ///
 /// # Errors
 /// Listening fails for another reason, or a different metrics recorder is already installed.

@@ -26,7 +26,8 @@ struct Series {
 #[derive(Default, Debug)]
 struct Table {
     series: BTreeMap<Arc<Key>, Series>,
-    /// Number of series that remained after the last `sweep`.
+    /// Number of time series that remained after the last `sweep` removed the unused ones. The next sweep is due when
+    /// the number has doubled.
     len_after_sweep: usize,
 }
 

@@ -7,10 +7,12 @@ use super::no_data;
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
 
-/// Flow-control credit: the device has consumed frames of this channel, so the client may send more.
+/// Flow-control credit: the device has consumed frames of this channel (one session on a shared connection), so the
+/// client may send more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Credit {
-    /// Total [`window_cost`](crate::frame::window_cost) of the consumed frames. Zero acknowledges a new channel.
+    /// Total [`window_cost`](crate::frame::window_cost) of the frames that the device has consumed. Zero instead
+    /// confirms that a new session with the device is open on the shared connection.
     pub bytes: u64,
 }
 

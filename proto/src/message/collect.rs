@@ -21,8 +21,8 @@ pub struct Collect {
     pub to: Cursor,
     /// Only blocks with a version greater than this are listed.
     pub above: Version,
-    /// Selects the blocks to list. `Born`: for every view, the blocks written in it. `Visible`: the blocks visible in
-    /// the view identified by `from.layer`.
+    /// Selects the blocks to list. `Born`: for every snapshot and the writable head, only the blocks written in it, not
+    /// those it inherits. `Visible`: all blocks readable in the snapshot or head identified by `from.layer`.
     pub blocks: Blocks,
 }
 
@@ -60,7 +60,7 @@ impl Collect {
 pub struct Collected {
     /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// Runs of blocks with equal version, in cursor order.
+    /// Extents of blocks with equal version, ordered by chunk, then layer, then block.
     pub runs: Vec<Run>,
     /// Start position of the next page; `None` if the list is complete.
     pub next: Option<Cursor>,

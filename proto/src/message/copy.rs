@@ -16,8 +16,8 @@ use crate::units::BlockRange;
 pub enum CopySource {
     /// Copy to a member that lacks blocks which the others hold. Applied only if newer.
     Repair = 1,
-    /// Copy to a member whose history is unknown. Replaces any block from a generation older than the holder's;
-    /// otherwise applied only if newer.
+    /// Copy that resynchronizes a joining member, which may hold writes that were never acknowledged. Replaces any
+    /// block from a generation older than the holder's; otherwise applied only if newer.
     Resync = 2,
 }
 
@@ -31,7 +31,8 @@ pub struct Copy {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
+    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
+    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
     pub table: TableNumber,
     /// New state of each block. `Damaged` means that this version is lost: no replica can read it.
     pub blocks: Vec<BlockState>,

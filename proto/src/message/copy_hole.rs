@@ -21,7 +21,8 @@ pub struct CopyHole {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
+    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
+    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
     pub table: TableNumber,
     /// New state of every block in the range: `Absent` or `Zero`, with the hole's version. The version is zero if the
     /// blocks were never written.

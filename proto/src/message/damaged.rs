@@ -16,7 +16,7 @@ pub struct Damaged {
     /// The recipient: the volume's current holder, as known to the device.
     pub holder: Holder,
     pub group: GroupIndex,
-    /// The damaged blocks, as 1 to 256 runs. More blocks may be damaged than one message lists.
+    /// The damaged blocks, as 1 to 256 extents. More blocks may be damaged than one message lists.
     pub runs: Vec<(Layer, BlockRange)>,
 }
 

@@ -18,7 +18,7 @@ const MESSAGE_BYTES_MAX: usize = 512;
 pub enum FailureKind {
     /// The device has seen a higher generation, so the sender's attachment has ended (rule 5).
     Fenced = 1,
-    /// The request's generation was never sealed on this device.
+    /// The sender has not yet registered its generation on this device with a `Seal` request.
     NotSealed = 2,
     /// This device has no replica of the group.
     NoReplica = 3,
@@ -52,7 +52,8 @@ pub enum FailureKind {
     /// The request is based on data from metadata servers that a recovery has replaced (rules 61 and 62). The sender's
     /// attachment stays valid.
     Outdated = 17,
-    /// The request does not match the device's view table (rules V8 and V16). Send the table, then retry.
+    /// The request does not match the device's view table, its list of the volume's snapshots (rules V8 and V16). The
+    /// holder must send its current table, then retry.
     OtherTable = 18,
     /// The device does not know this snapshot, or its replica may be missing part of it. Retry on another member.
     NotWhole = 19,
@@ -99,7 +100,7 @@ impl fmt::Display for Failed {
 }
 
 impl Failed {
-    /// Creates an error response. The message `message` is truncated to `MESSAGE_BYTES_MAX`.
+    /// Creates an error response. `message` is truncated to `MESSAGE_BYTES_MAX`.
     pub fn new(kind: FailureKind, message: impl Into<String>) -> Failed {
         let mut message = message.into();
         let mut end = message.len().min(MESSAGE_BYTES_MAX);

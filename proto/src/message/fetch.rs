@@ -20,7 +20,8 @@ use crate::units::BlockRange;
 /// Request to copy blocks directly from another device (the source), with their original versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The coordinating attachment. The source device must be sealed for exactly this generation too.
+    /// Volume and generation of the holder that orders the copy. The source device must be serving exactly this
+    /// generation too.
     pub holder: Holder,
     /// Group of the blocks, on both source and target.
     pub group: GroupIndex,
@@ -29,20 +30,22 @@ pub struct Fetch {
     pub range: BlockRange,
     /// Kind of copy, which determines when it overwrites a block.
     pub source: CopySource,
-    /// Number of the holder's view table. A device with a different table rejects the request (rule V16).
+    /// Sequence number of the holder's view table (its list of the volume's snapshots). A device with a different table
+    /// rejects the copy, because deleting a snapshot changes where the blocks belong (rule V16).
     pub table: TableNumber,
     /// Signed address and keys of the source device.
     pub from: Arc<DeviceCard>,
-    /// Commit sequence that the source device recovered at startup, as reported in its `Hello` to the coordinator.
-    /// Identifies the run of the source's process.
+    /// Count of durable commits that the source device found when it last started, as reported in its `Hello` to the
+    /// holder. If the source now reports a different value, it has restarted since and may have lost writes, so the
+    /// copy is refused.
     pub recovered: CommitSeq,
-    /// Highest commit sequence that the coordinator has seen from the source. A source that reports a lower one has
-    /// lost committed writes.
+    /// Highest count of durable commits that the holder has seen from the source device. A source that reports a lower
+    /// one has lost committed writes.
     pub commit: CommitSeq,
     /// Capability that authorizes the read from the source device.
     pub capability: Box<Capability>,
-    /// Either empty, or the block states that the holder has read from the source. If given, exactly these blocks are
-    /// written, including lost ones.
+    /// Either empty, or the block states that the holder has itself read from the source device. If given, the copy
+    /// fails unless the source returns exactly these states, and blocks that the source can't read are copied as lost.
     pub expected: Vec<BlockState>,
 }
 

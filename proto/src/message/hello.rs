@@ -44,9 +44,9 @@ pub struct PeerLimits {
     pub requests_in_flight: u32,
     /// Maximum total data bytes of in-flight requests.
     pub request_bytes_in_flight: u64,
-    /// Maximum size of a frame's control part.
+    /// Maximum size of a frame's control part, which holds the encoded message without its block data.
     pub control_bytes: u32,
-    /// Maximum size of a frame's data part.
+    /// Maximum size of the block data in one frame.
     pub data_bytes: u32,
 }
 
@@ -76,9 +76,10 @@ pub struct Hello {
     pub cluster: ClusterId,
     /// From a client: the requested device. From a device: its own id.
     pub device: DeviceId,
-    /// From a device: the commit sequence it recovered at startup, or a higher one. Zero from a client.
+    /// From a device: the count of durable commits that it found at startup, or a higher one. A client compares it with
+    /// the last count it saw, to detect lost writes. Zero from a client.
     pub recovered: CommitSeq,
-    /// From a device: its current commit sequence. Zero from a client.
+    /// From a device: its current count of durable commits. Zero from a client.
     pub commit: CommitSeq,
     /// Id of the client process; zero if the sender is a device.
     pub client: ClientId,
@@ -90,7 +91,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Newest protocol version that this program supports; equal to its feature level.
+    /// Newest protocol version that this program supports; equal to its feature level, the version of all its shared
+    /// formats.
     pub const VERSION: u16 = FEATURE_LEVEL.0 as u16;
     /// Oldest protocol version that this program supports.
     pub const VERSION_MIN: u16 = FEATURE_LEVEL.previous().0 as u16;

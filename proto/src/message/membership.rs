@@ -11,18 +11,20 @@ use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Version};
 use crate::replication::GroupConfig;
 
-/// Request to record a capability's generation durably and reject all lower ones from then on (rule 3). The device
-/// responds only after every read grant given to an older holder has expired (rule 8).
+/// Request to record a capability's generation durably and reject all lower ones from then on, which fences older
+/// holders (rule 3). The device responds only after every read lease given to an older holder has expired (rule 8).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seal {
-    /// Signed grant of the generation to seal. Boxed, because every `Message` is as large as its largest variant.
+    /// Meta's signed proof that the sender holds the generation to be recorded. Boxed, because every `Message` is as
+    /// large as its largest variant.
     pub capability: Box<Capability>,
-    /// A signed group configuration that lists the device. Required for the volume's first seal on a device (rule T1).
+    /// A signed group configuration that lists the receiving device as a member. Required in the first `Seal` that a
+    /// device gets for a volume, so that a compromised holder can't use arbitrary devices (rule T1).
     pub named_in: Option<Box<(GroupIndex, GroupConfig)>>,
 }
 
 impl Seal {
-    /// Creates a `Seal` for the generation of `capability`.
+    /// Creates a request to record the generation of `capability` on a device and fence all lower ones.
     pub fn new(capability: Capability) -> Seal {
         Seal {
             capability: Box::new(capability),
@@ -30,8 +32,8 @@ impl Seal {
         }
     }
 
-    /// Creates a `Seal` that includes a configuration listing the device, for a device that may not know the volume
-    /// yet.
+    /// Creates a `Seal` (the request that fences older holders) that includes a group configuration listing the device,
+    /// for a device that may not know the volume yet.
     pub fn of_member(capability: Capability, group: GroupIndex, config: GroupConfig) -> Seal {
         Seal {
             named_in: Some(Box::new((group, config))),
@@ -59,10 +61,10 @@ impl Seal {
     }
 }
 
-/// Response to `Seal`: the generation is durable on the device.
+/// Response to `Seal`: the device has durably recorded the holder's generation, and rejects all lower ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sealed {
-    /// The volume and generation that were sealed.
+    /// The volume, and the generation that the device has recorded for it.
     pub holder: Holder,
 }
 
@@ -86,7 +88,7 @@ impl Sealed {
 pub enum ReplicaRole {
     /// Member of the in-sync set, which counts towards quorums.
     InSync = 1,
-    /// Member of the joining set, which is still being filled.
+    /// Member that is still being filled with the group's data, and does not count towards quorums yet.
     Joining = 2,
 }
 
@@ -145,7 +147,8 @@ pub struct Joined {
     pub group: GroupIndex,
     /// True if this request created the replica, which is therefore empty.
     pub created: bool,
-    /// The stable watermark known to the device: every version up to it is on all members. Zero if unknown.
+    /// The group's stable watermark as known to the device: every write up to this version is on all in-sync members.
+    /// Zero if unknown.
     pub stable: Version,
 }
 
@@ -175,7 +178,8 @@ impl Joined {
     }
 }
 
-/// Request to confirm that the device still serves exactly this generation (rule 17). The response has the same layout.
+/// Request to confirm that the device still serves exactly the sender's generation, that is, no newer holder has taken
+/// over the volume (rule 17). The response has the same layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Confirm {
     pub holder: Holder,
@@ -195,12 +199,13 @@ impl Confirm {
     }
 }
 
-/// Request by which a detaching holder gives up the read grants of its generation, so that the next holder need not
-/// wait for them to expire.
+/// Request by which a detaching holder gives up its read leases, so that the next holder need not wait for them to
+/// expire.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
     pub holder: Holder,
-    /// Final stable watermark of each listed group (rule 30), which no write has carried yet. At most
+    /// For each listed group, the final stable watermark: the version up to which all in-sync members have every write
+    /// (rule 30). Watermarks normally travel with the next write, and no write follows a release. At most
     /// `GROUPS_PER_VOLUME_MAX` entries.
     pub stable: Vec<(GroupIndex, Version)>,
 }

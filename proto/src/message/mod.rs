@@ -97,38 +97,43 @@ messages! {
     Ping(Empty) = 0x02,
     /// Response to `Ping`.
     Pong(Empty) = 0x03,
-    /// Announces the cluster's incarnation. Either side may send it after the `Hello` exchange; there is no response.
+    /// Announces the cluster's incarnation, a number that increases with each disaster recovery of the metadata. Either
+    /// side may send it after the `Hello` exchange; there is no response.
     Incarnation(ShownIncarnation) = 0x04,
-    /// Flow control: allows the client to send more on this channel.
+    /// Flow control: allows the client to send more on this channel (its session with one device on a shared
+    /// connection).
     Credit(Credit) = 0x05,
-    /// Closes this channel. Either side may send it.
+    /// Closes this channel (the session with one device on a shared connection). Either side may send it.
     Close(Empty) = 0x06,
     /// Notice that the device is shutting down cleanly and will close the connection. Exists since version 2; there is
     /// no response.
     Stopping(Empty) = 0x07,
     /// Request to record a generation durably and reject all lower ones from then on, which fences older holders.
     Seal(Seal) = 0x10,
-    /// Response to `Seal`: the generation is durable.
+    /// Response to `Seal`: the device has durably recorded the holder's generation, and rejects all lower ones.
     Sealed(Sealed) = 0x11,
     /// Request to become a member of a group, creating the replica if it does not exist.
     Join(Join) = 0x12,
     /// Response to `Join`: the device is a member of the group.
     Joined(Joined) = 0x13,
-    /// Request to confirm that the device still serves exactly this generation.
+    /// Request to confirm that the device still serves exactly the sender's generation, that is, no newer holder has
+    /// taken over the volume.
     Confirm(Confirm) = 0x14,
     /// Response to `Confirm`: the generation was still current after the request was sent.
     Confirmed(Confirm) = 0x15,
-    /// Request to end the holder's read grants immediately, because it is detaching from the volume.
+    /// Request to end the holder's read leases immediately, because it is detaching from the volume. The next holder
+    /// then need not wait for them to expire.
     Release(Release) = 0x16,
-    /// Response to `Release`: the read grants have ended.
+    /// Response to `Release`: the device has ended the holder's read leases.
     Released(Confirm) = 0x17,
-    /// Request to store the volume's descriptor.
+    /// Request to store the volume's descriptor (the signed record of its name, size, key and settings), from which
+    /// lost metadata can be recovered.
     Describe(Describe) = 0x18,
-    /// Response to `Describe`: this descriptor or a newer one is durable.
+    /// Response to `Describe`: the device has durably stored the volume descriptor that was sent, or a newer one.
     Described(Empty) = 0x19,
-    /// Request to install the volume's view table.
+    /// Request to install the volume's view table, which lists its snapshots and says which writes belong to each.
     Views(Views) = 0x1a,
-    /// Response to `Views`: the table is durable.
+    /// Response to `Views`: the device has durably stored the volume's table of snapshots.
     Viewed(Viewed) = 0x1b,
     /// Request to write a range of blocks under one version.
     Write(Write) = 0x20,
@@ -196,8 +201,8 @@ impl Message {
         }
     }
 
-    /// Returns the capacity to reserve for the control part. Exact for messages on the I/O path, so that their buffer
-    /// is allocated only once.
+    /// Returns the buffer capacity, in bytes, to reserve for the encoded message without its block data. Exact for
+    /// messages on the I/O path, so that their buffer is allocated only once.
     fn control_capacity(&self) -> usize {
         match self {
             Message::Write(write) => 56 + write.checksums().len() * 4,

@@ -15,10 +15,10 @@ use crate::units::BlockRange;
 pub struct Read {
     pub holder: Holder,
     pub group: GroupIndex,
-    /// Layer number of the view to read. [`Layer::HEAD`] selects the head.
+    /// Layer number that identifies the snapshot to read. [`Layer::HEAD`] selects the volume's current writable state.
     pub layer: Layer,
     pub range: BlockRange,
-    /// Selects whether blocks inherited from ancestor views are included.
+    /// Selects whether the result includes blocks inherited from earlier snapshots.
     pub blocks: Blocks,
 }
 

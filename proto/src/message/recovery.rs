@@ -9,7 +9,8 @@ use crate::descriptor::Descriptor;
 use crate::frame::DataPart;
 use crate::incarnation::IncarnationCard;
 
-/// Request to store the volume's descriptor, unless the device already has a newer one.
+/// Request to store the volume's descriptor (the signed record of its name, size, key and settings), unless the device
+/// already has a newer one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Describe {
     pub holder: Holder,
@@ -33,10 +34,12 @@ impl Describe {
     }
 }
 
-/// Announcement of the highest cluster incarnation known to the sender.
+/// Announcement of the highest cluster incarnation known to the sender. The incarnation increases with each disaster
+/// recovery of the metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShownIncarnation {
-    /// Signed card of the incarnation. The receiver must verify the signature.
+    /// Signed record of the cluster incarnation and its metadata server addresses. The receiver must verify the
+    /// signature.
     pub card: Box<IncarnationCard>,
 }
 

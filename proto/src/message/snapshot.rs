@@ -15,11 +15,11 @@ use crate::units::BlockRange;
 pub struct ReadSnapshot {
     /// Capability that identifies the volume and grants access to `layer`.
     pub capability: Box<Capability>,
-    /// The snapshot's cut (its highest version), as recorded by meta. The device serves the read only if its replica is
-    /// synced through this version.
+    /// The last write version that the snapshot includes, as recorded by meta. The device serves the read only if its
+    /// replica has every write up to this version.
     pub cut: Version,
     pub group: GroupIndex,
-    /// Layer number that identifies the snapshot's view.
+    /// Layer number that identifies the snapshot within its volume.
     pub layer: Layer,
     /// Blocks to read; at most 256.
     pub range: BlockRange,
@@ -54,13 +54,14 @@ impl ReadSnapshot {
 pub struct CollectSnapshot {
     /// Capability that identifies the volume and grants access to `from.layer`.
     pub capability: Box<Capability>,
-    /// The snapshot's cut (its highest version), checked as in [`ReadSnapshot`].
+    /// The last write version that the snapshot includes. As for [`ReadSnapshot`], the device serves the request only
+    /// if its replica has every write up to this version.
     pub cut: Version,
     pub group: GroupIndex,
     /// Only blocks with a version greater than this are listed.
     pub above: Version,
-    /// Start position, inclusive. Its layer identifies the snapshot; all runs and the cursor in the response carry that
-    /// layer too.
+    /// Start position of the listing, inclusive. Its `layer` field identifies the snapshot; all extents and the cursor
+    /// in the response carry that layer number too.
     pub from: Cursor,
     /// End position, exclusive. The response may extend slightly beyond it.
     pub to: Cursor,

@@ -15,26 +15,29 @@ const _: () = assert!(
     ViewTable::BYTES_MAX + 24 + TableProof::BYTES + GROUPS_PER_VOLUME_MAX as usize * 12 <= FRAME_CONTROL_BYTES_MAX
 );
 
-/// Request to use this view table from now on. Earlier requests are still executed under the previous table.
+/// Request that a device use this view table (the list of the volume's snapshots and writable head) from now on.
+/// Earlier requests are still executed under the previous table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Views {
     pub holder: Holder,
-    /// Sequence number, increased for each different table that this holder sends. The same table may be resent under
-    /// the same number.
+    /// Sequence number of `table`, increased for each different table of snapshots that this holder sends. The same
+    /// table may be resent under the same number.
     pub number: TableNumber,
     pub table: ViewTable,
-    /// The root's signature of the table, excluding any uncommitted snapshot attempt (rule T2).
+    /// Signature of `table` by the cluster's root key. It does not cover a snapshot that the holder has added to the
+    /// table but meta has not yet committed (rule T2).
     pub proof: Box<TableProof>,
-    /// For each listed group, the version through which the device's replica is synced. At most `GROUPS_PER_VOLUME_MAX`
-    /// entries. The device ignores a version above the last cut of `table` (rule T3).
+    /// For each listed group, the version up to which the device's replica has every write. At most
+    /// `GROUPS_PER_VOLUME_MAX` entries. The device ignores a version above the last write included in the newest
+    /// snapshot of `table` (rule T3).
     pub synced_through: Vec<(GroupIndex, Version)>,
-    /// Requests that the device write a checkpoint soon. The response does not wait for it.
+    /// Requests that the device write a checkpoint of its store soon. The response does not wait for the checkpoint.
     pub wants_checkpoint: bool,
 }
 
 impl Views {
-    /// Returns the stamp (generation and table number) that orders this table among all tables sent by the volume's
-    /// holders.
+    /// Returns the generation and sequence number that order this table of snapshots among all those sent by the
+    /// volume's holders.
     pub fn stamp(&self) -> TableStamp {
         TableStamp {
             generation: self.holder.generation,
@@ -86,16 +89,17 @@ pub(super) fn get_group_versions(reader: &mut Reader<'_>) -> Result<Vec<(GroupIn
         .collect()
 }
 
-/// Response to `Views`: the table is durable, as are the marks in [`Views::synced_through`] for the replicas that the device
-/// has.
+/// Response to `Views`: the device has durably stored the volume's table of snapshots, and the versions in
+/// [`Views::synced_through`] for the replicas that it has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Viewed {
     pub holder: Holder,
-    /// True if index pages of deleted views may remain. False only once the removal of all of them is durable.
+    /// True if the device may still store block index pages of deleted snapshots. False only once the removal of all of
+    /// them is durable.
     pub pages_left: bool,
     /// The device's current count of durable commits.
     pub commit: CommitSeq,
-    /// Last commit included in a durable checkpoint.
+    /// Sequence number of the device's last commit that is included in a durable checkpoint of its store.
     pub checkpointed: CommitSeq,
 }
 
@@ -124,13 +128,14 @@ impl Viewed {
     }
 }
 
-/// Selects whether a read or listing includes blocks inherited from ancestor views.
+/// Selects whether a read or listing includes blocks inherited from earlier snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Blocks {
-    /// All blocks visible in the view, including inherited ones.
+    /// All blocks readable in the snapshot or head, including those inherited from earlier snapshots.
     Visible,
-    /// Only blocks written in the view itself; the others are reported as never written (rule V13). A device whose view
-    /// table has a different number rejects the request (rule V16).
+    /// Only blocks written in the snapshot or head itself; those inherited from earlier snapshots are reported as never
+    /// written (rule V13). Holds the sequence number of the holder's table of snapshots; a device with a different
+    /// table rejects the request (rule V16).
     Born(TableNumber),
 }
 

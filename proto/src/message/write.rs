@@ -35,11 +35,12 @@ pub struct Write {
     pub range: BlockRange,
     /// Version assigned to every block of the range.
     pub version: Version,
-    /// Stable watermark: every version of the group up to this one is durable on all its members (rule 11).
+    /// Stable watermark: every write to the group up to this version is durable on all its in-sync members, so a later
+    /// replica comparison can skip these versions (rules 11 and 30).
     pub stable: Version,
     pub data: WriteData,
-    /// True if this write restores the old content after a write that failed for lack of space. A full device then uses
-    /// its reserve.
+    /// True if this write restores the old content after a write that failed for lack of space. A full device accepts
+    /// such a write by using its reserved space.
     pub is_undo: bool,
 }
 

@@ -7,22 +7,24 @@ use crate::ids::Generation;
 pub enum Refusal {
     /// The device has seen the given higher generation.
     Fenced(Generation),
-    /// The generation was never sealed here, or its seal has not been acknowledged yet.
+    /// The holder has not registered this generation with a `Seal` request, or that request has not been acknowledged
+    /// yet.
     NotSealed,
 }
 
-/// Next step for the caller after a seal has arrived.
+/// Next step for the caller after a seal (a holder's request to fence all lower generations) has arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SealStep {
-    /// Persist the seal. Lower generations are already being rejected.
+    /// Store the new holder's generation durably. Lower generations are already being rejected.
     MakeDurable,
-    /// The seal is already durable.
+    /// The holder's generation is already stored durably, so nothing needs to be written.
     Durable,
-    /// Reject the seal: the device has seen the given higher generation.
+    /// Reject the holder's `Seal` request: the device has seen the given higher generation.
     Fenced(Generation),
 }
 
-/// The highest generation of one volume at each stage of sealing. Invariant: open ≤ durable ≤ seen.
+/// Fencing state of one volume on a device: the highest generation seen in a `Seal` request, the highest stored
+/// durably, and the one being served (`open`). Invariant: open ≤ durable ≤ seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Fence {
     seen: Generation,
@@ -31,7 +33,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates the state after a restart: `generation` is durable, but not served until it is sealed again.
+    /// Creates the fencing state after a restart: `generation` is stored durably, but is not served until its holder
+    /// sends another `Seal` request.
     pub fn recovered(generation: Generation) -> Fence {
         Fence {
             seen: generation,
@@ -40,12 +43,12 @@ impl Fence {
         }
     }
 
-    /// Returns the highest generation seen in any seal.
+    /// Returns the highest generation seen in any `Seal` request; all lower ones are fenced.
     pub fn seen(&self) -> Generation {
         self.seen
     }
 
-    /// Returns the highest generation whose seal is durable.
+    /// Returns the highest generation that the device has stored durably for the volume.
     pub fn durable(&self) -> Generation {
         self.durable
     }
@@ -53,7 +56,7 @@ impl Fence {
     /// Checks that requests of `generation` may be served.
     ///
     /// # Errors
-    /// The generation is fenced, or its seal has not been acknowledged.
+    /// The generation is fenced, or its holder's `Seal` request has not been acknowledged.
     pub fn admit(&self, generation: Generation) -> Result<(), Refusal> {
         if generation < self.seen {
             Err(Refusal::Fenced(self.seen))
@@ -78,7 +81,7 @@ impl Fence {
         }
     }
 
-    /// Records that the seal of `generation` is now durable.
+    /// Records that the device has durably stored `generation`.
     pub fn made_durable(&mut self, generation: Generation) {
         assert!(
             generation <= self.seen,

@@ -7,8 +7,8 @@ use crate::ids::{Generation, VolumeId};
 use crate::message::Holder;
 use crate::time::Time;
 
-/// The read grants (leases) that a device has given. There is at most one per volume, because a generation opens only
-/// after the grants of lower ones have ended.
+/// The read grants (leases) that a device has given to holders. There is at most one per volume, because a device
+/// starts serving a generation only after the leases of lower ones have ended.
 #[derive(Clone, Debug)]
 pub struct ReadGrants {
     length: Duration,
@@ -17,7 +17,7 @@ pub struct ReadGrants {
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    /// Generation that has the grant; `None` for a grant that may have been given before the device started.
+    /// Generation that holds the read lease; `None` for a lease that may have been given before the device started.
     to: Option<Generation>,
     until: Time,
     /// True once the holder has released the volume.
@@ -25,7 +25,7 @@ struct Grant {
 }
 
 impl ReadGrants {
-    /// Creates an empty set of grants, each of which will last for `length`.
+    /// Creates an empty set of read leases, each of which will last for `length`.
     pub fn new(length: Duration) -> ReadGrants {
         ReadGrants {
             length,
@@ -33,8 +33,8 @@ impl ReadGrants {
         }
     }
 
-    /// Assumes that an unknown holder got a grant for `volume` at `now`. Called at startup, when the device does not
-    /// know what it granted earlier.
+    /// Assumes that an unknown holder got a read lease for `volume` at `now`. Called at startup, when the device does
+    /// not know which leases it gave earlier.
     pub fn assume(&mut self, now: Time, volume: VolumeId) {
         let to = None;
         let until = now + self.length;
@@ -42,14 +42,15 @@ impl ReadGrants {
         self.volumes.insert(volume, Grant { to, until, released });
     }
 
-    /// Returns the expiry of a lower generation's grant that still blocks the seal of `holder`, if there is one.
+    /// Returns the expiry time of a read lease that an older holder may still be using, if there is one. The device
+    /// must not start serving `holder` before then.
     pub fn blocks_until(&self, now: Time, holder: Holder) -> Option<Time> {
         let grant = self.volumes.get(&holder.volume)?;
         let lower = grant.to.is_none_or(|to| to < holder.generation);
         (lower && !grant.released && grant.until > now).then_some(grant.until)
     }
 
-    /// Makes `holder` the only one eligible for read grants on its volume.
+    /// Makes `holder` the only one eligible for read leases on its volume.
     pub fn begin(&mut self, holder: Holder) {
         let grant = self.volumes.entry(holder.volume).or_insert(Grant {
             to: None,
@@ -66,8 +67,8 @@ impl ReadGrants {
         grant.released = false;
     }
 
-    /// Extends the grant of `holder` to last one full duration from `now`. Returns false if it is not the current
-    /// holder or has released the volume.
+    /// Extends the read lease of `holder` to last one full lease duration from `now`. Returns false if it is not the
+    /// current holder or has released the volume.
     pub fn extend(&mut self, now: Time, holder: Holder) -> bool {
         let until = now + self.length;
         match self.volumes.get_mut(&holder.volume) {
@@ -79,8 +80,8 @@ impl ReadGrants {
         }
     }
 
-    /// Ends the grant of `holder`. Does nothing unless it is the current holder, because a grant from before the device
-    /// started may belong to another one.
+    /// Ends the read lease of `holder`. Does nothing unless it is the current holder, because a lease from before the
+    /// device started may belong to another one.
     pub fn release(&mut self, holder: Holder) {
         if let Some(grant) = self.volumes.get_mut(&holder.volume)
             && grant.to == Some(holder.generation)

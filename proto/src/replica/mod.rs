@@ -35,22 +35,23 @@ use crate::message::Holder;
 use crate::planted::Planted;
 use crate::time::Time;
 
-/// Result of checking whether a seal can be acknowledged, with the reason if it can't.
+/// Result of checking whether a device can acknowledge a new holder's seal (the request that fences older holders),
+/// with the reason if it can't.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenStatus {
-    /// The seal can be acknowledged, and requests of its generation are served from now on.
+    /// The new holder's `Seal` request can be acknowledged, and requests of its generation are served from now on.
     Open,
-    /// The seal is not durable yet.
+    /// The new holder's generation has not been stored durably yet.
     NotDurable,
-    /// This number of requests accepted under a lower generation are still in flight.
+    /// The new holder must wait, because this number of requests accepted from an older holder are still in flight.
     InFlight(u32),
-    /// An older holder's read grant is valid until the given time.
+    /// The new holder must wait, because an older holder's read lease is valid until the given time.
     Granted(Time),
     /// The device has seen the given higher generation.
     Fenced(Generation),
 }
 
-/// Fencing state of one device: sealed generations, read grants and in-flight writes, for every volume it has ever
+/// Fencing state of one device: the recorded generations, read leases and in-flight writes of every volume it has ever
 /// seen.
 #[derive(Clone, Debug)]
 pub struct ReplicaRules {
@@ -67,9 +68,9 @@ struct VolumeRules {
 }
 
 impl ReplicaRules {
-    /// Creates the state for a device that starts at `now` with the seals in `recovered`. The device can't know which
-    /// read grants it gave before it stopped, so it acknowledges no seal for these volumes until the duration `grant`
-    /// has passed. A volume that it never sealed had no grant, and need not wait.
+    /// Creates the fencing state for a device that starts at `now`; `recovered` lists the generation stored for each
+    /// volume. The device can't know which read leases it gave before it stopped, so it accepts no holder for these
+    /// volumes until the lease duration `grant` has passed. Other volumes had no lease, and need not wait.
     pub fn new(
         now: Time,
         grant: Duration,
@@ -94,10 +95,11 @@ impl ReplicaRules {
         self.planted = planted;
     }
 
-    /// Checks that a request from `holder` may be served: its generation must be exactly the open one (rules 3 and 5).
+    /// Checks that a request from `holder` may be served: its generation must be exactly the one that the device
+    /// currently serves (rules 3 and 5).
     ///
     /// # Errors
-    /// The generation is fenced, or its seal has not been acknowledged.
+    /// The generation is fenced, or its `Seal` request has not been acknowledged.
     pub fn admit(&self, holder: Holder) -> Result<(), Refusal> {
         match self.volumes.get(&holder.volume) {
             Some(rules) => rules.fence.admit(holder.generation),
@@ -112,7 +114,8 @@ impl ReplicaRules {
             .map_or(Generation::NONE, |rules| rules.fence.seen())
     }
 
-    /// Processes a seal whose capability the caller has verified, and returns the next step.
+    /// Processes a seal (a holder's request to fence all lower generations) whose capability the caller has verified,
+    /// and returns the caller's next step.
     pub fn seal(&mut self, holder: Holder) -> SealStep {
         self.volumes
             .entry(holder.volume)
@@ -121,7 +124,7 @@ impl ReplicaRules {
             .seal(holder.generation)
     }
 
-    /// Records that the seal of `holder` is now durable.
+    /// Records that the device has durably stored the generation of `holder`.
     pub fn made_durable(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was sealed before");
         rules.fence.made_durable(holder.generation);
@@ -142,13 +145,15 @@ impl ReplicaRules {
         *generation = holder.generation;
     }
 
-    /// Records that a request passed to `accepted` has finished, successfully or not, and can have no further effect.
+    /// Records that a request registered with `begin_request` has finished, successfully or not, and can have no
+    /// further effect.
     pub fn end_request(&mut self, holder: Holder) {
         let rules = self.volumes.get_mut(&holder.volume).expect("it was accepted");
         rules.accepted.0 = rules.accepted.0.checked_sub(1).expect("it was accepted");
     }
 
-    /// Checks whether the seal of `holder` can be acknowledged now. If so, starts serving its generation.
+    /// Checks whether the seal of `holder` (its request to fence older holders) can be acknowledged now. If so, starts
+    /// serving its generation.
     pub fn open(&mut self, now: Time, holder: Holder) -> OpenStatus {
         let opening = self.open_status(now, holder);
         if opening == OpenStatus::Open {
@@ -180,13 +185,13 @@ impl ReplicaRules {
         }
     }
 
-    /// Extends the read grant of `holder` from `now`, if it is entitled to one (rule 8). Returns true if the response
-    /// being sent may carry the grant flag.
+    /// Extends the read lease of `holder` from `now`, if it is entitled to one (rule 8). Returns true if the response
+    /// being sent may notify the holder of the lease.
     pub fn grant(&mut self, now: Time, holder: Holder) -> bool {
         self.admit(holder).is_ok() && self.grants.extend(now, holder)
     }
 
-    /// Ends the read grant of `holder`, which has promised not to use it, and stops giving it new ones.
+    /// Ends the read lease of `holder`, which has promised not to use it, and stops giving it new ones.
     pub fn release(&mut self, holder: Holder) {
         self.grants.release(holder);
     }

@@ -33,8 +33,9 @@ pub struct OpToken(pub u64);
 pub enum Operation {
     /// Read at most 256 blocks.
     Read { range: BlockRange },
-    /// A speculative read that no guest is waiting for yet. It is skipped where a normal read would wait. Members do
-    /// not confirm it, so its data may be returned only after a later [`Confirm`](Self::Confirm) (rule 67).
+    /// A speculative read that no guest is waiting for yet. It is skipped where a normal read would wait. It does not
+    /// check that this client still holds the volume, so its data may be returned only after a later
+    /// [`Confirm`](Self::Confirm) has checked that (rule 67).
     ReadAhead { range: BlockRange },
     /// Write at most 256 blocks.
     Write {
@@ -52,11 +53,12 @@ pub enum Operation {
     Blank { range: BlockRange },
     /// Report which blocks hold data; at most 16,384 blocks.
     Status { range: BlockRange },
-    /// List the blocks of the head whose version is greater than `above`; at most 16,384 blocks. May overlap writes,
-    /// and reflects at least those that had completed at submission.
+    /// List the blocks of the volume's current state whose version is greater than `above`; at most 16,384 blocks. May
+    /// overlap writes, and reflects at least those that had completed at submission.
     List {
         range: BlockRange,
-        /// Exclusive lower version bound: zero, or the cut of a snapshot from which the head descends.
+        /// Only blocks with a greater version are listed. Zero, or the last write version included in a snapshot from
+        /// which the volume's current state descends.
         above: Version,
     },
     /// A read without data: completes when the members of the range's group confirm that this holder is still current
@@ -120,10 +122,10 @@ pub enum Outcome {
     Read(ReadOutcome),
     /// True if all blocks read as zeroes; false if they don't or that is unknown.
     Blank(bool),
-    /// Result of `Operation::Status`: consecutive runs covering the range, as (block count, holds data). Blocks of
+    /// Result of `Operation::Status`: consecutive extents covering the range, as (block count, holds data). Blocks of
     /// unknown state count as data.
     Status(Vec<(u32, bool)>),
-    /// Result of `Operation::List`: consecutive runs covering the range, as (block count, state).
+    /// Result of `Operation::List`: consecutive extents covering the range, as (block count, state).
     Listed(Vec<(u32, BlockChange)>),
     /// Result of `Operation::Confirm`: no newer holder has completed an operation.
     Confirmed,
@@ -149,7 +151,8 @@ pub enum OpError {
     NoSpace,
     /// No member can read the newest version of a block (rule 37). The rest of the range may be readable.
     Damaged,
-    /// The attachment has exhausted its write numbers, and was not replaced by a new attachment in time.
+    /// The attachment has exhausted the sequence numbers for its writes, and was not replaced in time by a new
+    /// attachment, which would restart the numbering.
     SeqExhausted,
 }
 
@@ -159,24 +162,26 @@ pub enum Event {
     /// A connection to a device is established, and its `Hello` has been validated.
     Connected {
         device: DeviceId,
-        /// The device's current commit sequence, from its `Hello`.
+        /// The device's current count of durable commits, from its `Hello`.
         commit: CommitSeq,
-        /// The commit sequence that the device recovered at startup, from its `Hello`.
+        /// The count of durable commits that the device found at startup, from its `Hello`. Used to detect writes lost
+        /// in a restart.
         recovered: CommitSeq,
     },
     /// Meta has issued a new capability for the same generation. It is sent to connected devices before any later
     /// request.
     Capability(Capability),
-    /// The volume's initial or updated descriptor. From now on only members that have stored it count towards quorums
-    /// (rule 63).
+    /// The volume's initial or updated descriptor (the signed record of its name, size, key and settings). From now on
+    /// only members that have stored it count towards quorums, so that lost metadata can be recovered from them (rule
+    /// 63).
     Descriptor(Box<Descriptor>),
-    /// The group configurations that meta returned with the latest descriptor, ordered by group index. A resize may
-    /// have added groups.
+    /// The volume's group configurations, as meta returned them with the latest volume descriptor, ordered by group
+    /// index. A resize may have added groups.
     Groups(Vec<GroupConfig>),
-    /// The volume's snapshot and clone state, as reported by the given incarnation of meta while this attachment was
-    /// the volume's latest.
+    /// The volume's snapshot and clone state, read from meta while this attachment was still the volume's latest. The
+    /// cluster incarnation tells whether it dates from before or after a metadata recovery.
     Lineage(ClusterIncarnation, Lineage),
-    /// A task from the meta leader, with the volume's size according to its descriptor.
+    /// A snapshot-related task from the meta leader, together with the volume's current size.
     Task(Task, ByteSize),
     /// The result of [`Action::ReadOrigin`].
     Origin {
@@ -186,8 +191,8 @@ pub enum Event {
         /// later.
         blocks: Option<OriginBlocks>,
     },
-    /// Supplies a connected device's card, and whether the device can fetch directly from peers (rules 41 to 44).
-    /// Without this event, copies to and from the device pass through the coordinator.
+    /// Supplies a connected device's signed address and keys, and whether the device can copy blocks directly from
+    /// peers (rules 41 to 44). Without this event, copies to and from the device pass through the coordinator.
     Located {
         device: DeviceId,
         /// Signed address and keys by which other devices reach this one, if meta has provided them.
@@ -205,7 +210,7 @@ pub enum Event {
     Damaged {
         device: DeviceId,
         group: GroupIndex,
-        /// The damaged blocks, as a bounded number of runs.
+        /// The damaged blocks, as a bounded number of extents.
         runs: Vec<(Layer, BlockRange)>,
     },
     /// Sets the throttling of background copies. The initial value is [`Pace::Unlimited`].
@@ -228,7 +233,8 @@ pub enum Event {
         op: OpToken,
         operation: Operation,
     },
-    /// Finish all submitted operations, then send `Release` to the members. No operation may be submitted afterwards.
+    /// Detach from the volume: finish all submitted operations, then send `Release` to the members. No operation may be
+    /// submitted afterwards.
     Release,
 }
 
@@ -248,7 +254,7 @@ pub enum Action {
     /// Send a request to meta. The owner must respond with exactly one [`Event::Meta`]; only one such request is in
     /// flight at a time.
     Meta(MetaQuery),
-    /// Send the response to a task to the meta leader. Delivery need not be reliable.
+    /// Send the meta leader the response to one of its snapshot tasks. Delivery need not be reliable.
     TaskResponse(TaskResponse),
     /// Read from this clone's origin snapshot. The owner must respond with exactly one [`Event::Origin`].
     ReadOrigin {
@@ -259,8 +265,8 @@ pub enum Action {
     },
     /// Connections to more devices are needed: see [`devices`](super::Coordinator::devices).
     Devices,
-    /// Background copies to members of served groups have started. The owner should keep adjusting their pace until
-    /// [`take_guest_load`](super::Coordinator::take_guest_load) reports that none remain.
+    /// Background copies between replicas have started. The coordinator's owner should keep adjusting their rate limit
+    /// until [`take_guest_load`](super::Coordinator::take_guest_load) reports that none remain.
     Copying,
     /// A submitted operation has completed or failed.
     Done {
@@ -272,7 +278,8 @@ pub enum Action {
     Renew,
     /// Write this notice to the log.
     Notice(Notice),
-    /// The release has finished: every operation is complete, and all reachable members have been released.
+    /// Detaching from the volume has finished: every operation is complete, and all reachable members have ended this
+    /// holder's read leases.
     Released,
 }
 
@@ -280,13 +287,15 @@ pub enum Action {
 /// reason wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Renewal {
-    /// A group has used half of its write numbers. The renewal can wait for a moment when it does not delay guests.
+    /// A group has used half of the write sequence numbers of this generation. Switching to a new generation can wait
+    /// for a moment when it does not delay guests.
     SeqRunningOut,
-    /// A group is not served, and members that this attachment ignores have returned. Guest I/O waits for the next
-    /// attachment (rule 47).
+    /// A group can't serve I/O, and members that this attachment had permanently written off have returned. Only a new
+    /// attachment may use them again, so guest I/O waits for one (rule 47).
     MembersReturned,
-    /// Guest I/O waits for the next attachment. Either a metadata recovery changed a group's in-sync members or views
-    /// (rule 66), or a delayed repair copy could bring a newer version than the comparison found (rule 68).
+    /// Guest I/O can continue only under a new attachment. Either a metadata recovery changed a group's in-sync members
+    /// or the volume's snapshots (rule 66), or a delayed copy between replicas could still deliver a newer version than
+    /// the replica comparison found, and only a new generation fences it (rule 68).
     Required,
 }
 
@@ -349,13 +358,14 @@ pub enum ChangeOutcome {
 /// Progress of a group from attach to normal service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum GroupPhase {
-    /// Too few members are sealed for the attachment to be complete (rule 6).
+    /// Too few members have recorded this holder's generation to fence older holders, so the group can't be used yet
+    /// (rule 6).
     Sealing,
-    /// Enough members are sealed, but some in-sync members are missing (rule 11). Guest I/O is already served if a
-    /// write quorum is available (rule 69).
+    /// Enough members have recorded this holder's generation to fence older holders, but some in-sync members are still
+    /// missing (rule 11). Guest I/O is already served if a write quorum is available (rule 69).
     Waiting,
-    /// The replicas are being compared and made equal (rules 9 to 11). Guest I/O is already served if a write quorum is
-    /// available (rule 69).
+    /// The group's replicas are being compared, and blocks on which they differ are being copied (rules 9 to 11). Guest
+    /// I/O is already served if a write quorum is available (rule 69).
     Reconciling,
     /// The replica comparison has finished, and I/O is served normally.
     Serving,
@@ -373,12 +383,13 @@ pub struct GroupStatus {
     pub writes: usize,
     /// Number of reads in flight.
     pub reads: usize,
-    /// Number of operations waiting for the group to be served.
+    /// Number of operations queued until the group can serve I/O.
     pub queued: usize,
     /// Progress of a running replica comparison: all chunks below this index have been compared. `None` if there is
     /// none.
     pub compared_chunks: Option<u32>,
-    /// Number of blocks written back by reads during replica comparisons, since the attachment began (rule 70).
+    /// Number of blocks that reads have rewritten since the attachment began. A read during a replica comparison
+    /// rewrites a block on which the replicas may disagree, so that later reads return the same data (rule 70).
     pub written_back_blocks: u64,
     /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     pub stable: Version,
@@ -412,18 +423,20 @@ pub struct MemberStatus {
     pub role: MemberRole,
     /// Whether the coordinator has a connection to the device.
     pub connected: bool,
-    /// Whether the device is sealed and has joined the group.
+    /// Whether the device has recorded this holder's generation and has acknowledged its membership in the group.
     pub joined: bool,
-    /// Whether the member has everything that the others have, including the current configuration and descriptor.
+    /// Whether the member has every block that the other members have, as well as the current group configuration and
+    /// volume descriptor.
     pub complete: bool,
     /// Upper bound on the number of blocks that the member lacks.
     pub lacking_blocks: u64,
-    /// For a joining member: the number of blocks copied to it since its comparison began.
+    /// For a joining member: the number of blocks copied to it since its resync began.
     pub copied_blocks: u64,
-    /// Whether the member is still being compared, which may reveal more missing blocks.
+    /// Whether the member's block versions are still being compared with another replica's, which may reveal more
+    /// missing blocks.
     pub comparing: bool,
-    /// Whether the group is not served because this in-sync member keeps rejecting the requests of the replica
-    /// comparison.
+    /// Whether this in-sync member blocks the group's startup, because it keeps rejecting the requests by which the
+    /// replicas are compared and repaired.
     pub refuses: bool,
     /// Number of blocks that the member is known to store but can't read.
     pub damaged_blocks: u64,
@@ -453,8 +466,8 @@ pub enum Notice {
     /// A member is delaying the replica comparison at attach, which continues without it (rule 31). It will be ejected
     /// unless it responds in time.
     Skipped { group: GroupIndex, device: DeviceId },
-    /// Reads during the replica comparison have started writing blocks back (rule 70). These blocks will appear in
-    /// lists of changed blocks.
+    /// Reads during the replica comparison have started rewriting blocks on which the replicas may disagree (rule 70).
+    /// These blocks get new versions, so they will appear in lists of changed blocks.
     WritesBack { group: GroupIndex },
     /// A member has caught up and lacks no blocks.
     CaughtUp { group: GroupIndex, device: DeviceId },
@@ -480,14 +493,14 @@ pub enum Notice {
         /// Number of repaired blocks.
         blocks: u64,
     },
-    /// A member can't fetch directly from another member. For a while, copies between the two pass through the
+    /// A member can't copy blocks directly from another member. For a while, copies between the two pass through the
     /// coordinator.
     NotFetched {
-        /// The member that was supposed to fetch.
+        /// The member that was supposed to copy the blocks directly from `from`.
         device: DeviceId,
         /// The member that has the blocks.
         from: DeviceId,
-        /// Error message from the fetching member.
+        /// Error message from the member whose direct copy failed.
         message: String,
     },
     /// A member unexpectedly rejected a request.
@@ -511,7 +524,8 @@ pub enum Notice {
         /// Error message from meta.
         message: String,
     },
-    /// Flattening of a clone is stalled, because this range of its origin can't be read.
+    /// Flattening of a clone (copying all blocks of its origin snapshot into it) is stalled, because this range of the
+    /// origin can't be read.
     OriginUnreadable(BlockRange),
     /// A member is out of space.
     Full { group: GroupIndex, device: DeviceId },

@@ -18,13 +18,15 @@ pub struct GroupConfig {
     pub joining: Vec<DeviceId>,
     /// Members that were ejected and keep their data until they are rebuilt or dropped.
     pub stale: Vec<DeviceId>,
-    /// The last in-sync set that had at least a write quorum of members. Its devices keep their data (rule 20).
+    /// The last in-sync set that had at least a write quorum of members, recorded while the current set is smaller. Its
+    /// devices keep their data, as a fallback in case the remaining replica is lost (rule 20).
     pub rescue: Vec<DeviceId>,
     /// The replica move in progress, if any (rule 35).
     pub moving: Option<Move>,
     /// Cluster incarnation and recovery history of this configuration.
     pub origin: Provenance,
-    /// The root's signature of the configuration. Meta provides it only to clients that may seal.
+    /// Signature of the configuration by the cluster's root key. Meta provides it only to clients that need to show it
+    /// to devices, in a `Seal` request.
     pub proof: Option<Box<ConfigProof>>,
 }
 
@@ -33,7 +35,7 @@ pub struct GroupConfig {
 pub struct Provenance {
     /// Cluster incarnation that committed the configuration.
     pub incarnation: ClusterIncarnation,
-    /// Epoch found by the group's first metadata recovery; 0 if there was none.
+    /// Configuration epoch that the group's first metadata recovery found on the devices; 0 if there was no recovery.
     pub found: Epoch,
     /// True if an operator has accepted that writes may have been lost in a recovery.
     pub loss_accepted: bool,
@@ -136,7 +138,8 @@ impl GroupConfig {
         })
     }
 
-    /// Iterates over the in-sync, joining and stale devices, in this order. Excludes the rescue set.
+    /// Iterates over the in-sync, joining and stale (ejected) devices, in this order. Excludes devices listed only in
+    /// `rescue`.
     pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         let named = self.in_sync.iter().chain(&self.joining).chain(&self.stale);
         named.copied()

@@ -15,17 +15,17 @@ pub struct ReplicationLimits {
     /// Maximum number of acknowledged writes that may await one member's response in a group. Beyond this, the member
     /// is sent no more writes.
     pub lag_ops_max: usize,
-    /// Maximum number of runs in a member's dirty map, at about 30 bytes each. Beyond this, entire chunks are marked
-    /// dirty.
+    /// Maximum number of extents in a member's dirty map (the record of the blocks it lacks), at about 30 bytes each.
+    /// Beyond this, entire chunks are marked dirty.
     pub dirty_runs_max: usize,
     /// Maximum number of data blocks in one copy between replicas.
     pub copy_blocks: u32,
     /// Maximum number of full-size copies in flight to one member of a group.
     pub copies_in_flight: usize,
-    /// Time for which a member is not asked to fetch from a source that it failed to reach.
+    /// Time for which a member is not asked to copy blocks directly from another member that it failed to reach.
     pub fetch_pause: Duration,
-    /// Timeout for list and read requests needed to fill another member. After it, the source gets no more such
-    /// requests until it responds.
+    /// Timeout for requests to list or read blocks that are to be copied to another member. After it, the source member
+    /// gets no more such requests until it responds.
     pub source_timeout: Duration,
     /// Minimum delay before a read without a response is hedged to another member.
     pub hedge_min: Duration,
@@ -33,26 +33,27 @@ pub struct ReplicationLimits {
     pub hedge_max: Duration,
     /// Delay before retrying a request that a device rejected.
     pub retry_pause: Duration,
-    /// Maximum number of operations that may be queued until a group is served.
+    /// Maximum number of operations that may be queued while a group can't serve I/O yet.
     pub queued_max: usize,
     /// Time for which a read grant (lease) is relied on, counted from when the request was sent.
     pub grant_trusted: Duration,
     /// Time to wait at attach for a member that refused the connection, once enough other members are available.
     pub refused_timeout: Duration,
-    /// Minimum time to wait at attach for an unresponsive member. The wait is four times as long as the other members
-    /// took.
+    /// Minimum time to wait at attach for an unresponsive member. Within its bounds, the wait is four times as long as
+    /// the other members took to become available.
     pub unresponsive_timeout_min: Duration,
     /// Maximum time that guests wait at attach for an unresponsive member.
     pub unresponsive_timeout_max: Duration,
-    /// Time to wait at attach for a connected member that has not acknowledged the seal. It may be waiting for an older
-    /// holder's read grants to expire (rule 8).
+    /// Time to wait at attach for a connected member that has not acknowledged our `Seal` request (which fences older
+    /// holders). The member may be waiting for an older holder's read leases to expire (rule 8).
     pub seal_timeout: Duration,
-    /// Time that guests wait for the replica comparison before their I/O is served anyway (rule 69). Waiting out a
-    /// short comparison avoids write-backs.
+    /// Time that guests wait for the replica comparison at attach before their I/O is served anyway (rule 69). Waiting
+    /// out a short comparison is cheaper, because reads during it may have to rewrite their blocks.
     pub early_after: Duration,
-    /// Maximum time for which a member may delay an early read, or a comparison that a caller is waiting for (rule 31).
+    /// Maximum time for which an unresponsive member may delay a read issued during the replica comparison, or the
+    /// comparison itself if a caller is waiting for it (rule 31).
     pub reconcile_timeout: Duration,
-    /// Maximum number of times a comparison restarts because a member arrived late.
+    /// Maximum number of times the replica comparison at attach restarts because a member arrived late.
     pub reconcile_restarts_max: u32,
     /// Interval between health checks of the members.
     pub health_interval: Duration,
@@ -63,9 +64,10 @@ pub struct ReplicationLimits {
     /// Replaces `slow_min` for a member whose ejection would shrink the quorum. It is longer, because such an ejection
     /// reduces durability.
     pub slow_needed_min: Duration,
-    /// Time for which a member of a served group may be unhealthy before it is ejected.
+    /// Time for which a member may be unhealthy during normal I/O before it is ejected.
     pub eject_after: Duration,
-    /// Replaces `eject_after` for a member whose dirty map has overflowed and is no longer exact.
+    /// Shorter form of `eject_after`, the time a member may be unhealthy before it is ejected. Applies once the member
+    /// lacks so many extents that the holder's record of them has overflowed and is no longer exact.
     pub eject_inexact_after: Duration,
     /// Time for which a member must be free of trouble to count as healthy again.
     pub healthy_after: Duration,
@@ -83,12 +85,13 @@ pub struct ReplicationLimits {
     /// Time after a response for which meta counts as reachable. Configuration changes are planned only during this
     /// time.
     pub meta_fresh: Duration,
-    /// Number of writes to one group after which a new attachment is requested, to restart the write numbers.
+    /// Number of writes to one group after which a new attachment is requested, so that write sequence numbers restart
+    /// before they run out.
     pub renew_after: u64,
     /// Maximum number of writes to one group per attachment. Further writes fail.
     pub writes_max: u64,
-    /// Timeout for each stage of a snapshot attempt: waiting for the groups to be served, for the writes below the cut,
-    /// and for meta's commit.
+    /// Timeout for each stage of taking a snapshot: waiting for the groups' replica comparisons, for the in-flight
+    /// writes that belong to the snapshot, and for meta's commit.
     pub attempt_timeout: Duration,
     /// The planted bug to enable, for testing.
     pub planted: Planted,
@@ -141,12 +144,12 @@ pub(super) const SLOTS_MAX: usize = 32;
 
 const _: () = assert!(MEMBERS_MAX <= SLOTS_MAX);
 
-/// Number of further chunks of a group that one blank check lists ahead while a client zeroes chunk after chunk (rule
-/// 54).
+/// Number of a group's following chunks that are listed along with a check whether blocks already read as zeroes. Saves
+/// round trips while a client zeroes chunk after chunk (rule 54).
 pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
 
-/// Maximum number of previously zeroed runs that a range may have and still count as blank. More are overwritten, which
-/// shrinks the device's index.
+/// Maximum number of separately zeroed extents in a range for which a request to zero it is still skipped as redundant.
+/// With more, the zeroes are written anyway, which merges the extents and shrinks the device's index.
 pub(super) const BLANK_RUNS_MAX: usize = 32;
 
 /// Number of single-block copies that may be in flight in place of one full-size copy.
@@ -157,17 +160,22 @@ pub(super) const CUT_PAIRS_MAX: usize = 256;
 /// Maximum number of groups for which debug builds check all groups' invariants after every event.
 pub(crate) const CHECKED_GROUPS_MAX: usize = 8;
 
-/// Maximum number of runs of lost blocks that are tracked exactly. Beyond this, entire chunks count as lost.
+/// Maximum number of extents of lost blocks (unreadable on every replica) that are tracked exactly. Beyond this, entire
+/// chunks count as lost.
 pub(super) const LOST_RUNS_MAX: usize = 1 << 18;
 
-/// Number of missing blocks on a member at which guests stop waiting for the replica comparison.
+/// Number of blocks found missing on one member at which the replica comparison at attach counts as long, so that guest
+/// I/O starts without waiting for it.
 pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
 
-/// Number of unacknowledged blocks in a group at which further early data writes wait, while a member is missing.
+/// Number of blocks in a group's unacknowledged writes at which further data writes wait. Applies only while the
+/// replica comparison is unfinished and a member is missing, to bound the reserved space that these writes may take on
+/// a full device.
 pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
-/// Time after the start of early I/O for which a change list or block status waits for the comparison. After it, a list
-/// shortens the timeouts for missing members, and a status reports everything as data.
+/// Time for which a request for changed blocks or block status waits for the replica comparison, counted from when the
+/// group started serving other I/O. After it, a request for changed blocks shortens the timeouts for missing members,
+/// and a block status reports everything as data.
 pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a single request without a response makes a member count as unresponsive, even if it serves other
@@ -183,16 +191,19 @@ pub(super) const PAUSES_MAX: usize = 256;
 /// Time for which a member is assumed to be full after it last rejected a write for lack of space.
 pub(super) const FULL_REMEMBERED: Duration = Duration::from_secs(300);
 
-/// Maximum number of cuts, such as those of deleted views, under which presumably lost blocks are tracked.
+/// Maximum number of sets of presumably lost blocks in a group. Each set holds blocks that no replica could read but
+/// that a later write may have replaced, for example those of one deleted snapshot.
 pub(super) const BURIED_MAX: usize = 256;
 
-/// Initial delay before devices are sent their "synced through" marks or polled for remaining pages of deleted views.
-/// It doubles each round.
+/// Initial delay before devices are notified of which snapshots their replicas hold completely, or polled for remaining
+/// index pages of deleted snapshots. It doubles each round.
 pub(super) const VIEWS_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Maximum delay between rounds of sending marks to devices and polling them for remaining pages of deleted views.
+/// Maximum delay between rounds of notifying devices of which snapshots their replicas hold completely, and polling
+/// them for remaining index pages of deleted snapshots.
 pub(super) const VIEWS_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of outstanding `Views` requests to a device before it counts as unavailable.
+/// Maximum number of outstanding `Views` requests (which carry the volume's table of snapshots) to a device before it
+/// counts as unavailable.
 pub(super) const VIEWS_OPEN_MAX: usize = 512;
 
 /// Maximum time for which write acknowledgements are held back for a multi-volume snapshot, regardless of what the

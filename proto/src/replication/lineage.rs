@@ -11,7 +11,7 @@ use crate::units::ByteSize;
 /// volume that is not a clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lineage {
-    /// The volume's view table and related state.
+    /// The volume's table of snapshots and writable head, with related state.
     pub views: VolumeViews,
     /// Size of the clone's origin; `None` if the volume has no origin.
     pub origin_size: Option<ByteSize>,
@@ -27,13 +27,14 @@ pub struct Lineage {
 /// A change to the [`Lineage`] that the holder proposes to meta. Idempotent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Amendment {
-    /// Abort the snapshot attempt with this layer number, unless it is already committed (rule V17).
+    /// Abort the snapshot attempt identified by this layer number, unless meta has already committed it (rule V17).
     EndAttempt(Layer),
-    /// Reassign the dead spans (layers of deleted views) of this table revision to the head, because no member has
-    /// their pages any more (rule V15).
+    /// In the snapshot table with this revision, reassign the dead spans (version ranges of rolled-back history whose
+    /// snapshots were all deleted) to the writable head, which frees their table entries. Safe because no member still
+    /// has index pages of that history (rule V15).
     CloseSpans(TableRevision),
-    /// Detach the clone from its origin, because every member has all the origin's blocks. Holds the epoch of each
-    /// group for which that is true, in group order.
+    /// Detach the clone from its origin snapshot, because every member has all the origin's blocks. Holds, in group
+    /// order, the epoch of each group's configuration for whose members that was verified.
     EndOrigin(Vec<Epoch>),
 }
 

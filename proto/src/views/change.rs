@@ -1,29 +1,33 @@
-//! Operations that change a view table. Changes made by meta raise the revision; changes made by a holder keep it.
+//! Operations that change a view table (the list of a volume's snapshots and its writable head). Changes made by meta
+//! raise the revision; changes made by a holder keep it.
 
 use super::{Span, View, ViewTable, Visibility, position};
 use crate::ids::{Layer, TableRevision, Version};
 use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 
-/// Reason why a change to a view table was rejected.
+/// Reason why a change to a volume's table of snapshots was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
-    /// The layer is not a snapshot in this table.
+    /// The given layer number does not identify a snapshot in this table.
     #[error("layer {0} is no snapshot of the volume")]
     NoSnapshot(Layer),
-    /// The layer number for the new head is not above the current head's, or it is [`Layer::HEAD`].
+    /// The layer number proposed for the writes after a snapshot or rollback is not above the one currently in use, or
+    /// it is the reserved value [`Layer::HEAD`].
     #[error("layer {0} can't follow the volume's head")]
     StaleNumber(Layer),
-    /// The cut is below an earlier one, or it is zero or [`Version::MAX`].
+    /// The new snapshot's cut (the last write version it includes) is below that of an earlier snapshot, or it is zero
+    /// or [`Version::MAX`].
     #[error("the cut {0} can't follow the volume's last one")]
     BadCut(Version),
-    /// The table would have too many views or spans, or its revision numbers are exhausted.
+    /// The table would have too many snapshots or too many ranges of write history (spans), or its revision numbers are
+    /// exhausted.
     #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")]
     TooMany,
 }
 
 impl ViewTable {
-    /// Starts a holder's snapshot attempt: closes the head at `cut`, and opens a new head with layer `number`. The
-    /// closed view stays hidden until meta commits it.
+    /// Starts a holder's snapshot attempt: turns the writable head into a snapshot that includes all writes up to
+    /// version `cut`, and opens a new head with layer number `number`. The snapshot stays hidden until meta commits it.
     ///
     /// # Errors
     /// `number` or `cut` is not above those in the table, or the table is full.
@@ -34,8 +38,8 @@ impl ViewTable {
             .finish(self.revision()))
     }
 
-    /// Reverts [`close_head`](Self::close_head) by removing the uncommitted view. Returns an unchanged copy if there is
-    /// none.
+    /// Reverts [`close_head`](Self::close_head): removes the uncommitted snapshot, whose blocks return to the writable
+    /// head. Returns an unchanged copy if there is none.
     pub fn abort_attempt(&self) -> ViewTable {
         let Some(closed) = self.uncommitted() else {
             return self.clone();
@@ -48,7 +52,8 @@ impl ViewTable {
         draft.finish(self.revision())
     }
 
-    /// Commits the head as a snapshot at `cut`, and opens a new head with layer `number` (rule V11). Used by meta.
+    /// Commits the writable head as a snapshot that includes all writes up to version `cut`, and opens a new head with
+    /// layer number `number` (rule V11). Used by meta.
     ///
     /// # Errors
     /// See [`close_head`](Self::close_head).
@@ -56,12 +61,12 @@ impl ViewTable {
         self.revise(self.draft().open(number, cut, self.head(), Visibility::Visible)?)
     }
 
-    /// Rolls back to the snapshot `to`: commits the head as a snapshot at `cut`, and opens a new head with layer
-    /// `number` as a child of `to`. Used by meta.
+    /// Rolls back to the snapshot `to`: keeps the writable head as a snapshot that includes all writes up to version
+    /// `cut`, and opens a new head with layer number `number` as a child of `to`. Used by meta.
     ///
     /// # Errors
     /// Any error of [`close_head`](Self::close_head); also if `to` is not a snapshot, or the table has too many dead
-    /// spans.
+    /// spans (entries left by earlier rollbacks).
     pub fn roll_back(&self, to: Layer, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
         self.find_snapshot(to)?;
         if self.dead_spans() >= DEAD_SPANS_MAX {
@@ -103,13 +108,13 @@ impl ViewTable {
         }
     }
 
-    /// Returns true if [`close_spans`](Self::close_spans) would reassign any dead spans, which it does only while the
-    /// head is the only view.
+    /// Returns true if [`close_spans`](Self::close_spans) would reclaim any dead spans (table entries for rolled-back
+    /// writes that no snapshot retains). It does so only while the volume has no snapshots.
     ///
-    /// With other views, an ejected replica's stale pages could not be corrected, because inherited blocks are never
-    /// compared:
+    /// With snapshots, an ejected replica's stale index pages could not be corrected, because replica comparisons never
+    /// cover inherited blocks:
     ///
-    /// 1. Device c is ejected while it has a page of a branch that is then deleted.
+    /// 1. Device c is ejected while it has an index page of a branch of snapshots that is then deleted.
     /// 2. The branch's span is given to a view `v`, and c rejoins.
     /// 3. On c, `v` reads that page. But `v` inherits from another branch, and the children of `v` do not inherit from
     ///    that page.
@@ -117,8 +122,9 @@ impl ViewTable {
         self.views().len() == 1 && self.dead_spans() > 0
     }
 
-    /// Reassigns the dead spans (layers of deleted views) to the head, if that is [allowed](Self::can_close_spans)
-    /// (rule V15). Otherwise returns an unchanged copy. Used by meta.
+    /// Reclaims the dead spans (table entries for rolled-back writes that no snapshot retains) by assigning their
+    /// ranges to the writable head, if that is [allowed](Self::can_close_spans) (rule V15). Otherwise returns an
+    /// unchanged copy. Used by meta.
     ///
     /// # Errors
     /// The revision numbers are exhausted.
@@ -156,7 +162,7 @@ impl ViewTable {
     }
 }
 
-/// A mutable, unvalidated copy of a view table, used while applying a change.
+/// A mutable, unvalidated copy of a volume's table of snapshots, used while applying a change.
 struct Draft {
     views: Vec<View>,
     spans: Vec<Span>,
@@ -192,7 +198,8 @@ impl Draft {
         Ok(self)
     }
 
-    /// Removes the view `layer` if it is hidden and has at most one child. Returns its parent if it was removed.
+    /// Removes the snapshot `layer` if it is hidden (deleted, but kept for its children) and has at most one child,
+    /// which then inherits its blocks. Returns its parent if it was removed.
     fn remove_if_unused(&mut self, layer: Layer) -> Option<Layer> {
         let at = position(&self.views, layer)?;
         let View {

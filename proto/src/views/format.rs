@@ -9,10 +9,10 @@ use crate::ids::{Generation, Layer, TableNumber, TableRevision, Version};
 use crate::limits::{SPANS_MAX, VIEWS_MAX};
 
 impl ViewTable {
-    /// Maximum encoded size of a view table.
+    /// Maximum encoded size, in bytes, of a volume's table of snapshots.
     pub const BYTES_MAX: usize = encoded_bytes(VIEWS_MAX, SPANS_MAX);
 
-    /// Builds a view table from its parts, and validates it.
+    /// Builds a volume's table of snapshots from its parts, and validates it.
     ///
     /// # Errors
     /// The parts exceed a limit, or violate an invariant listed on [`ViewTable`].
@@ -38,8 +38,8 @@ impl ViewTable {
     }
 
     /// Appends the wire encoding: the revision and the counts of views and spans, `u32` each. Then for each view: layer
-    /// `u32`, parent `u32`, cut `u64`, kept `u8`. Then for each span: last layer `u32`, view `u32`, last version `u64`.
-    /// `u32::MAX` stands for no parent or no view.
+    /// `u32`, parent `u32`, cut `u64`, visibility `u8`. Then for each span: last layer `u32`, view `u32`, last version
+    /// `u64`. `u32::MAX` stands for no parent or no view.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u32(self.revision().0);
         out.put_u32(self.views().len() as u32);
@@ -150,7 +150,8 @@ fn are_views_valid(views: &[View]) -> bool {
             .is_some_and(|head| head.layer != Layer::HEAD && head.visibility == Visibility::Visible)
 }
 
-/// Returns true if `spans` satisfy the table's invariants. `views` must already have been validated.
+/// Returns true if `spans`, which assign ranges of the write history to the snapshots and head in `views`, satisfy the
+/// invariants of `ViewTable`. `views` must already have been validated.
 fn are_spans_valid(views: &[View], spans: &[Span]) -> bool {
     let follows = |one: &Span, next: &Span| {
         one.last_layer < next.last_layer

@@ -1,8 +1,9 @@
 //! The view table of a volume, which describes its snapshots and its head.
 //!
-//! A *view* is a readable state of the volume: a snapshot, or the writable *head*. A *span* assigns a range of layers
-//! and versions to a view. Meta changes the table, the holder sends it to the devices, and each device stores the
-//! latest one.
+//! A *view* is a readable state of the volume: a snapshot, or the writable *head*. Each write is tagged with a *layer*
+//! number, which increases with every snapshot, and a view is identified by its layer number. A snapshot's *cut* is the
+//! last write version that it includes. A *span* assigns a range of layers and versions to a view. Meta changes the
+//! table, the holder sends it to the devices, and each device stores the latest one.
 //!
 //! | event | views (parent) | spans |
 //! |---|---|---|
@@ -25,8 +26,10 @@ pub use change::TableError;
 
 use crate::ids::{Generation, Layer, TableNumber, TableRevision, Version};
 
-/// The validated, immutable table of a volume's views (snapshots and head). Cloning it shares the memory, and each
-/// change returns a new table. Invariants:
+/// The validated, immutable table of a volume's views (its snapshots and its writable head). A view is identified by a
+/// layer number, and its cut is the last write version that it includes. The table's spans assign consecutive ranges of
+/// layer numbers and versions to the views. Cloning the table shares the memory, and each change returns a new table.
+/// Invariants:
 ///
 /// - Views and spans are ordered by layer. The first view is the oldest, and the last one is the head.
 /// - Each view but the oldest has a parent. All spans of a parent come before those of its children.
@@ -40,18 +43,19 @@ struct Parts {
     revision: TableRevision,
     views: Vec<View>,
     spans: Vec<Span>,
-    /// For each view, the range of positions that it and its descendants occupy in a depth-first traversal.
+    /// For each view (snapshot or head), the range of positions that it and its descendants occupy in a depth-first
+    /// traversal of the snapshot tree. Makes ancestry checks fast.
     subtrees: Vec<Range<usize>>,
 }
 
 /// A readable state of a volume: a snapshot, or the writable head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
-    /// Layer number that identifies the view in messages.
+    /// Layer number that identifies this snapshot or head in messages. Later snapshots have higher numbers.
     pub layer: Layer,
-    /// The view from which this one inherits blocks; `None` for the oldest view.
+    /// Layer number of the snapshot from which this view inherits blocks; `None` for the oldest view.
     pub parent: Option<Layer>,
-    /// The highest version visible in this view. The head has [`Version::MAX`].
+    /// The highest write version that this snapshot includes. The writable head has [`Version::MAX`].
     pub cut: Version,
     /// Whether the view is visible to users or only retained internally. The head has [`Visibility::Visible`].
     pub visibility: Visibility,
@@ -69,18 +73,22 @@ pub enum Visibility {
     WithClones = 2,
 }
 
-/// A range of layers and versions that belongs to one view. It starts just after the previous span of the table.
+/// A contiguous part of a volume's write history, as a range of layer numbers and write versions, and the snapshot or
+/// head that it belongs to. It starts just after the previous span of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
-    /// Highest layer in the span.
+    /// Highest layer number in this part of the write history. Each write is tagged with a layer number, which
+    /// increases with every snapshot.
     pub last_layer: Layer,
-    /// Highest version in the span.
+    /// Highest write version in this part of the write history.
     pub last_version: Version,
-    /// The view that owns the span. `None` for a *dead* span, whose branch of views was deleted (rule V15).
+    /// The snapshot or head that these writes belong to. `None` for a *dead* span: writes that were rolled back, and
+    /// whose snapshots have all been deleted (rule V15).
     pub view: Option<Layer>,
 }
 
-/// Ordering key for the view tables that holders send. A device never goes back to a lower stamp (rule V8).
+/// Ordering key for the tables of snapshots that a volume's holders send to devices. A device never goes back to a
+/// table with a lower key (rule V8).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct TableStamp {
     /// The generation of the holder that sent the table.
@@ -89,19 +97,20 @@ pub struct TableStamp {
     pub number: TableNumber,
 }
 
-/// A view table as sent by a holder, with its stamp and signature.
+/// A volume's table of snapshots as sent by a holder, with its ordering key and signature.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StampedTable {
     /// Generation of the sending holder, and its sequence number for this table.
     pub stamp: TableStamp,
     pub table: ViewTable,
-    /// The root's signature of the table for the stamp's generation. A metadata recovery requires it.
+    /// The root key's signature of the table, for the generation of the holder that sent it. A metadata recovery
+    /// accepts the table only with this signature.
     pub proof: std::sync::Arc<crate::signed::TableProof>,
 }
 
 impl ViewTable {
-    /// Returns the table of a new volume: revision 0, with view 0 as the head. A device that has no stored table uses
-    /// this one.
+    /// Returns the table of a new volume: revision 0, with no snapshots and a writable head numbered 0. A device that
+    /// has no stored table uses this one.
     pub fn first() -> &'static ViewTable {
         static FIRST: LazyLock<ViewTable> = LazyLock::new(|| {
             let views = vec![View::head(Layer(0), None)];
@@ -121,22 +130,25 @@ impl ViewTable {
         self.0.revision
     }
 
-    /// Returns all views, oldest first.
+    /// Returns all views (the snapshots and the writable head), oldest first.
     pub fn views(&self) -> &[View] {
         &self.0.views
     }
 
-    /// Returns all spans, ordered by layer.
+    /// Returns all spans in ascending order. Each assigns a range of the volume's write history to a snapshot, to the
+    /// writable head, or to neither.
     pub fn spans(&self) -> &[Span] {
         &self.0.spans
     }
 
-    /// Returns the layer of the head, the view that receives writes.
+    /// Returns the layer number of the head, the volume's current writable state. New writes are tagged with this
+    /// number.
     pub fn head(&self) -> Layer {
         self.views()[self.views().len() - 1].layer
     }
 
-    /// Returns the layer of the oldest view, the only one without a parent.
+    /// Returns the layer number of the oldest view (the oldest snapshot, or the head if there is none). It is the only
+    /// view without a parent.
     pub fn oldest(&self) -> Layer {
         self.views()[0].layer
     }
@@ -151,19 +163,21 @@ impl ViewTable {
         self.view(view)?.parent
     }
 
-    /// Returns the view that owns `layer`. A deleted view's layer belongs to the child that inherited its blocks, and
-    /// [`Layer::HEAD`] to the head. `None` for a layer in a dead span.
+    /// Returns the snapshot or head that now owns the writes tagged with `layer`. A deleted snapshot's writes belong to
+    /// the child that inherited its blocks, and [`Layer::HEAD`] maps to the head. `None` if these writes were rolled
+    /// back and no snapshot retains them.
     pub fn view_of_layer(&self, layer: Layer) -> Option<Layer> {
         self.spans()[self.spans().partition_point(|span| span.last_layer < layer)].view
     }
 
-    /// Returns the view in which a block with `version` was written. `None` for a version in a dead span.
+    /// Returns the snapshot or head in which a block with `version` was written. `None` if that write was rolled back
+    /// and no snapshot retains it.
     pub fn view_of_version(&self, version: Version) -> Option<Layer> {
         self.spans()[self.spans().partition_point(|span| span.last_version < version)].view
     }
 
-    /// Returns the cut of the parent of `view`, or zero. A block visible in `view` was written there, not inherited, if
-    /// its version is higher.
+    /// Returns the last write version included in the parent snapshot of `view`, or zero if it has no parent. A block
+    /// visible in `view` was written there, not inherited, if its version is higher.
     pub fn born_above(&self, view: Layer) -> Version {
         let parent = self.parent(view).and_then(|parent| self.view(parent));
         parent.map_or(Version::ZERO, |parent| parent.cut)
@@ -182,8 +196,9 @@ impl ViewTable {
             .is_some_and(|(inner, outer)| outer.contains(&inner.start))
     }
 
-    /// Returns true if `layer` belongs to `view` or one of its ancestors. A read of `view` uses the highest such layer
-    /// that has an index page.
+    /// Returns true if the writes tagged with `layer` belong to the snapshot or head `view`, or to one of its
+    /// ancestors. A device keeps block index pages per layer, and reads `view` from the highest such layer that has a
+    /// page for the block.
     pub fn reads_layer(&self, view: Layer, layer: Layer) -> bool {
         self.view_of_layer(layer)
             .is_some_and(|owner| self.descends_from(view, owner))
@@ -215,29 +230,31 @@ impl ViewTable {
         self.path(one).find(|view| self.descends_from(other, *view))
     }
 
-    /// Returns the highest cut of any snapshot; zero if there are none.
+    /// Returns the highest write version that any snapshot includes; zero if there are no snapshots.
     pub fn last_cut(&self) -> Version {
         self.views().iter().rev().nth(1).map_or(Version::ZERO, |view| view.cut)
     }
 
-    /// Returns the number of spans that belong to no view.
+    /// Returns the number of dead spans: table entries for writes that were rolled back and that no snapshot retains.
     pub fn dead_spans(&self) -> usize {
         self.spans().iter().filter(|span| span.view.is_none()).count()
     }
 
-    /// Returns the view of a snapshot attempt: one that a holder has closed but meta has not committed.
+    /// Returns the snapshot that a holder has taken but meta has not yet committed, if there is one.
     pub fn uncommitted(&self) -> Option<&View> {
         let parent = self.view(self.parent(self.head())?)?;
         let was_head = self.spans().iter().rev().nth(1)?.view == Some(parent.layer);
         (parent.visibility == Visibility::Hidden && was_head).then_some(parent)
     }
 
-    /// Returns the committed snapshots, oldest first: all views except the head and an uncommitted attempt.
+    /// Returns the committed snapshots, oldest first: all views except the writable head and a snapshot that is still
+    /// being taken.
     pub fn committed(&self) -> &[View] {
         &self.views()[..self.views().len() - 1 - usize::from(self.uncommitted().is_some())]
     }
 
-    /// Returns the highest cut of a committed view that is at most `version`; zero if there is none.
+    /// Returns the cut (last included write version) of the newest committed snapshot whose cut is at most `version`;
+    /// zero if there is none.
     pub fn cut_up_to(&self, version: Version) -> Version {
         self.committed()
             .iter()
@@ -246,7 +263,7 @@ impl ViewTable {
             .unwrap_or_default()
     }
 
-    /// Returns the cut of `view` if it is a committed snapshot.
+    /// Returns the last write version included in `view`, if it is a committed snapshot.
     pub fn committed_cut(&self, view: Layer) -> Option<Version> {
         if view == self.head() {
             return None;

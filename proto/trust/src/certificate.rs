@@ -18,8 +18,8 @@ use crate::{Credential, Role, Roles, TrustError, generate_key};
 
 /// DNS name included in every certificate, for TLS clients that verify host names.
 pub(crate) const DNS_NAME: &str = "cairn";
-/// Name suffix of a certificate that an owner of the cluster key issued to itself. It cannot collide with a principal's
-/// name, which never contains `@`.
+/// Suffix of the name in a certificate that a process holding the cluster key issued to itself. Such a name cannot
+/// collide with that of a principal (a registered host, person or tool), which never contains `@`.
 const SELF_MADE: &str = "@cluster-key";
 /// The last second of 9999. In a certificate it means "no expiry" (RFC 5280, 4.1.2.5).
 const NEVER_UNIX_S: u64 = 253_402_300_799;
@@ -29,11 +29,11 @@ const NEVER_UNIX_S: u64 = 253_402_300_799;
 pub struct Claims {
     /// Name of the principal (host, person or tool) that owns the certificate.
     pub name: String,
-    /// Roles granted to the principal.
+    /// Roles granted to the certificate's owner.
     pub roles: Roles,
-    /// Tenants that the principal may access. Empty means all tenants.
+    /// Tenants whose volumes the certificate's owner may access. Empty means all tenants.
     pub tenants: Vec<String>,
-    /// Volumes that a principal with the `guest` role may open.
+    /// Volumes that the certificate's owner may open, if it has the `guest` role.
     pub volumes: Vec<VolumeId>,
     /// Expiry time in Unix seconds, or `None` if the certificate never expires.
     pub expires_unix_s: Option<u64>,
@@ -49,13 +49,14 @@ impl Claims {
         }
     }
 
-    /// Creates the claims that an owner of the cluster key issues to itself for the lifetime of one process.
+    /// Creates the claims for a certificate that a process holding the cluster key (the cluster's master secret) issues
+    /// to itself. The certificate is kept only in that process's memory.
     pub(crate) fn self_issued(name: &str, role: Role) -> Claims {
         Claims::new(&format!("{name}{SELF_MADE}"), &[role])
     }
 
-    /// Whether an owner of the cluster key issued the certificate to itself. The metadata has no principal for such a
-    /// certificate.
+    /// Whether a process holding the cluster key (the cluster's master secret) issued the certificate to itself. The
+    /// owner of such a certificate is not registered in the metadata.
     pub fn is_self_issued(&self) -> bool {
         self.name.ends_with(SELF_MADE)
     }

@@ -29,9 +29,9 @@ pub struct Credential {
     pub roots: Roots,
     /// Name of the principal (host, person or tool) that owns the credential.
     pub name: String,
-    /// The principal's private key.
+    /// Private key of the credential's owner.
     pub key: SecretKey,
-    /// Certificate for the principal's key, signed by the cluster's root key.
+    /// Certificate for the public half of `key`, signed by the cluster's root key.
     pub certificate: Certificate,
     /// Secret from which the cluster's root key is derived. Present only with role `meta`.
     pub cluster_key: Option<ClusterKey>,
@@ -111,15 +111,16 @@ impl Credential {
         }
     }
 
-    /// Returns the step that this credential has reached in the replacement of the cluster's root key.
+    /// Returns the step that this credential has reached in the replacement of the cluster's root key: 1 (trusts the
+    /// old and the new root), 2 (certified by the new root) or 3 (trusts only the new root).
     pub fn step(&self) -> RootStep {
         self.owner()
             .map(|owner| RootStep::of(&self.roots, owner.issuer))
             .unwrap_or_default()
     }
 
-    /// Returns a copy of the credential with the `roots` and `certificate` sent by the metadata service, or `None`
-    /// unless they advance the root replacement.
+    /// Returns a copy of the credential with the `roots` and `certificate` sent by the metadata service. Returns `None`
+    /// unless they bring the credential to a later step in the replacement of the cluster's root key.
     ///
     /// For a credential with the cluster key, the only possible change is dropping the old key: a new cluster key is
     /// installed by hand.

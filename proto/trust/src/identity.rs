@@ -13,7 +13,8 @@ use crate::limits::REVOKED_KNOWN_MAX;
 use crate::root::Component;
 use crate::{Certificate, Claims, Credential, Peer, RootProgress, RootStep};
 
-/// The key of a process and the list of revoked keys. Clones share both, and all threads see each change.
+/// The TLS identity of a process (its key and certificate), and the list of revoked keys that it checks peers against.
+/// Clones of the value share both, and all threads see each change.
 #[derive(Clone, Debug)]
 pub struct Identity {
     cluster: ClusterId,
@@ -32,7 +33,8 @@ pub struct LocalKey {
     pub claims: Claims,
     /// Root key that signed the certificate.
     pub issuer: PublicKey,
-    /// Step of the root key replacement that the accepted roots and the certificate have reached.
+    /// Progress of this process in the three-step replacement of the cluster's root key, derived from the roots that it
+    /// trusts and the issuer of its certificate.
     pub step: RootStep,
     /// Copy of the process's credential, with the cluster key removed.
     credential: Credential,
@@ -101,7 +103,8 @@ impl Identity {
         self.key.borrow().roots().clone()
     }
 
-    /// Adopts the `roots` and `certificate` sent by the metadata service, if they advance the root replacement.
+    /// Adopts the trusted `roots` and the `certificate` sent by the metadata service, if they bring this process to a
+    /// later step in the replacement of the cluster's root key. Otherwise does nothing.
     pub fn refresh(&self, roots: &Roots, certificate: Option<&Certificate>) {
         self.key.send_if_modified(|key| {
             let Some(next) = key.credential.refreshed(roots, certificate) else {
@@ -126,7 +129,8 @@ impl Identity {
         self.add_component(RootProgress::new(false))
     }
 
-    /// Like [`progress`](Self::progress), but registers the component that rewrites the credential file.
+    /// Registers the component that rewrites the credential file during a replacement of the cluster's root key. As
+    /// with [`progress`](Self::progress), the process has reached a step only when this component has.
     pub fn file_progress(&self) -> RootProgress {
         self.add_component(RootProgress::new(true))
     }
@@ -152,8 +156,8 @@ impl Identity {
         [own, own.first()].into_iter().find(is_reached).unwrap_or_default()
     }
 
-    /// Whether a component that rewrites the credential file is registered, so that
-    /// [`step_reached`](Self::step_reached) covers the file too.
+    /// Whether this process rewrites its credential file during a replacement of the cluster's root key. If so, the
+    /// progress returned by [`step_reached`](Self::step_reached) covers the file too.
     pub fn has_file_component(&self) -> bool {
         self.components
             .borrow()
@@ -261,7 +265,8 @@ impl Identity {
     /// Revalidates a peer that [`check`](Self::check) accepted earlier.
     ///
     /// # Errors
-    /// The peer's root was replaced, its key was revoked, or its certificate has expired.
+    /// The root key that signed the peer's certificate is no longer trusted, the peer's key was revoked, or its
+    /// certificate has expired.
     pub fn recheck(&self, peer: &Peer) -> Result<(), TrustError> {
         if !self.key.borrow().roots().0.contains(&peer.issuer) {
             return Err(TrustError::NotSigned);
@@ -282,7 +287,7 @@ pub enum TrustError {
     /// The peer presented no certificate.
     #[error("no credential was given: say --credential FILE; an operator makes one with `cairn access create`")]
     NoCertificate,
-    /// The root of this cluster did not sign the certificate.
+    /// The certificate was not signed by this cluster's root key.
     #[error("this cluster did not sign the certificate: ask for a new credential")]
     NotSigned,
     /// The certificate names another cluster.
@@ -293,7 +298,7 @@ pub enum TrustError {
         /// The cluster of the peer.
         theirs: ClusterId,
     },
-    /// The principal's key is revoked, or was never registered. Holds the principal's name and the key's fingerprint.
+    /// The peer's key is revoked, or was never registered. Holds the name in its certificate and the key's fingerprint.
     #[error("this cluster knows no `{0}` ({1}): ask for a new credential")]
     UnknownKey(String, Fingerprint),
     /// The certificate has expired. Holds the principal's name and the expiry time in Unix seconds.

@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub struct Pool<K> {
     limit: usize,
     used: Arc<AtomicUsize>,
-    /// Each owner's share, and the size of the map after unused shares were last pruned.
+    /// The usage handle of each owner, and the size of this map after unused handles were last pruned. Pruning recurs
+    /// when the size has doubled.
     shares: Mutex<(BTreeMap<K, Share>, usize)>,
 }
 

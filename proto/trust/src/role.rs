@@ -19,7 +19,8 @@ pub enum Role {
     Backup = 16,
     /// Runs a storage node, which serves devices.
     Node = 32,
-    /// Has the cluster key, and may run a metadata server.
+    /// Holds the cluster key (the secret from which the cluster's signing key is derived), and may run a metadata
+    /// server.
     Meta = 64,
     /// May open, over NBD, the volumes listed in its certificate.
     Guest = 128,

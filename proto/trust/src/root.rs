@@ -17,7 +17,8 @@ pub struct RootStep(pub u64);
 impl RootStep {
     const NUMBER: u64 = 3;
 
-    /// Computes the replacement step of a process or file that trusts `roots` and has a certificate signed by `issuer`.
+    /// Computes how far a process or credential file is in the replacement of the cluster's root key, given that it
+    /// trusts `roots` and has a certificate signed by `issuer`.
     pub fn of(roots: &Roots, issuer: PublicKey) -> RootStep {
         let newest = roots.newest();
         let number = 1 + u64::from(issuer == newest) + u64::from(roots.0.len() == 1);
@@ -29,7 +30,8 @@ impl RootStep {
         self.first() == wanted.first() && self.0 >= wanted.0
     }
 
-    /// Returns step 1 of the replacement that `self` belongs to.
+    /// Returns the first step (both the old and the new root key are trusted) of the root key replacement that `self`
+    /// belongs to.
     pub fn first(self) -> RootStep {
         RootStep(self.0 & !Self::NUMBER | 1)
     }
@@ -60,7 +62,7 @@ impl RootProgress {
         }))
     }
 
-    /// Reports that the component has completed `step`.
+    /// Reports that this component of the process has completed `step` of the replacement of the cluster's root key.
     pub fn set(&self, step: RootStep) {
         self.0.step.store(step.0, Ordering::Release);
     }

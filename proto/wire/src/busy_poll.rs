@@ -22,7 +22,8 @@ pub const BUSY_POLL_DEFAULT: Duration = Duration::from_micros(200);
 
 /// Polling is disabled while more requests than this are in flight.
 const REQUESTS_MAX: usize = 8;
-/// Initial polling window when it grows from zero.
+/// Shortest nonzero time for which a thread busy-polls before it sleeps. The adaptive polling window starts at this
+/// value when it grows from zero.
 const WINDOW_MIN: Duration = Duration::from_micros(10);
 /// A yield that takes longer than this indicates that another thread needs the CPU.
 const YIELD_MAX: Duration = Duration::from_micros(500);
@@ -30,8 +31,8 @@ const YIELD_MAX: Duration = Duration::from_micros(500);
 /// better under contention, because the scheduler favours a woken thread over one that yielded.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Time for which polling is suspended after a write that was too slow to poll for. It is longer than such a write
-/// takes, so a thread that keeps writing never polls.
+/// Time for which busy polling is suspended after a disk write that took longer than the maximum polling window. The
+/// pause is longer than such a write takes, so a thread that keeps writing to a slow disk never polls.
 const SLOW_WRITE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Busy-polling state of one thread, which decides how long the thread polls before it sleeps.

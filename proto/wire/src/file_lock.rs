@@ -15,7 +15,8 @@ use rustix::fs::{FlockOperation, flock};
 const READ: i64 = 0;
 const WRITE: i64 = 1;
 const RESIZE: i64 = 3;
-/// Base offsets of QEMU's lock bytes. Adding a permission number gives the byte for that permission.
+/// Base offsets of the file bytes that QEMU locks: byte `USED` + N while it uses permission N (read, write or resize),
+/// and byte `FORBIDDEN` + N while it denies that permission to other processes.
 const USED: i64 = 100;
 const FORBIDDEN: i64 = 200;
 

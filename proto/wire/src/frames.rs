@@ -8,8 +8,8 @@ use cairn_proto::frame::{ChannelId, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
-/// Data size from which a frame counts as long. Such a frame exceeds the staging buffer, so it needs a second receive
-/// in any case.
+/// Minimum size in bytes of a frame's data part for the frame to count as long. Such a frame does not fit in the
+/// reader's staging buffer, so it needs a second receive call in any case.
 const LONG_BYTES_MIN: usize = 128 << 10;
 /// Maximum number of bytes received into the staging buffer at a time after a long frame: enough for the next frame's
 /// header and control part. Data that lands in the staging buffer costs an extra copy.
@@ -39,8 +39,8 @@ struct PartialFrame<B> {
 /// asynchronously must hand the reader over to that operation until it completes.
 #[derive(Debug)]
 pub struct FrameReader<B> {
-    /// Staging buffer for all received bytes except the data part of the partly received frame. `stage[parsed..filled]`
-    /// is not yet parsed.
+    /// Staging buffer for all received bytes except the data part of the partly received frame.
+    /// `staging[parsed..filled]` is not yet parsed.
     staging: Box<[u8]>,
     parsed: usize,
     filled: usize,

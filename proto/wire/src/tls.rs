@@ -70,7 +70,7 @@ impl Encryption {
 /// the kernel for a receive and still send.
 #[derive(Debug, Default)]
 pub struct RecordBuffer {
-    /// The receive buffer. `bytes[taken..filled]` is waiting to be decrypted.
+    /// The receive buffer. `bytes[consumed..filled]` is waiting to be decrypted.
     bytes: Vec<u8>,
     consumed: usize,
     filled: usize,

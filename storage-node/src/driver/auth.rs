@@ -31,7 +31,8 @@ pub(super) enum AuthState {
     Local,
     /// An incoming connection that has not authenticated yet, with its source address and the time it was accepted.
     Unauthenticated(IpAddr, Time),
-    /// An outgoing connection to another device that has not authenticated yet. The `DeviceHost` enforces the timeout.
+    /// An outgoing connection to another device that has not authenticated yet. The device's request handler
+    /// (`DeviceHost`) enforces the timeout for connecting.
     Outgoing(PeerId),
     /// The peer has authenticated with a valid certificate.
     Authenticated(Box<Peer>),
@@ -41,7 +42,8 @@ pub(super) enum AuthState {
 pub(super) struct Auth {
     identity: Identity,
     progress: RootProgress,
-    /// The list of revoked keys that was last passed to the `DeviceHost`.
+    /// The list of revoked keys that was last passed to the device's request handler (`DeviceHost`), kept to detect
+    /// changes.
     revoked: Arc<RevokedKeys>,
     pub(super) pending_connections: PendingConnections<ConnId>,
     /// Connections with received handshake bytes that are waiting to be processed. They receive nothing more until
@@ -60,8 +62,8 @@ impl Auth {
         }
     }
 
-    /// Passes the trusted root keys to the `DeviceHost` through `publish`. Only afterwards does this thread report the
-    /// root replacement step as complete.
+    /// Passes the currently trusted root keys to the callback `publish`, which applies them to the device. Only
+    /// afterwards does this thread report that it has completed the current step of a root key replacement.
     pub(super) fn publish_roots(&self, publish: impl FnOnce(Roots)) {
         let key = self.identity.key();
         publish(key.roots().clone());
@@ -74,7 +76,8 @@ impl Auth {
         (!Arc::ptr_eq(&before, &self.revoked)).then(|| self.revoked.clone())
     }
 
-    /// Starts a TLS client session that accepts only the keys in the device card `card`.
+    /// Starts a TLS client session to another device. The session accepts only the server keys listed in `card`, the
+    /// signed record of that device's address and keys.
     pub(super) fn start_client_tls(&self, card: &DeviceCard) -> Tls {
         let expect = ServerIdentity::Keys(card.keys().to_vec());
         Tls::client(client_config(&self.identity, &self.identity.key(), expect))

@@ -62,7 +62,7 @@ impl BareDevice {
         open::open(&mut self.engine, &self.file, expect, self.geometry, limits, &control)
     }
 
-    /// Queues a disk operation. It is submitted to the kernel by the next [`wait`](Self::wait).
+    /// Queues a disk operation. It is submitted to the kernel by the next call to [`wait`](Self::wait).
     pub fn submit(&mut self, op: DiskOp) {
         // The start time is unused, because nothing here monitors disk latency.
         self.engine.disk(Time::ZERO, &self.file, op);

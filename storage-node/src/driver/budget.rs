@@ -20,8 +20,8 @@ pub(super) type Owner = Option<Fingerprint>;
 pub(super) struct Budget {
     pool: Pool<Owner>,
     counts_complete_frames: bool,
-    /// Connections waiting for memory, with the bytes each needs. There is one non-empty queue per share, in
-    /// round-robin order.
+    /// Connections waiting for receive memory, with the bytes each needs. There is one non-empty queue for each client
+    /// key (identified by its `Share` of the budget), and the queues are served round-robin.
     waiting: VecDeque<(Share, VecDeque<(ConnId, usize)>)>,
 }
 
@@ -50,8 +50,9 @@ impl Budget {
         }
     }
 
-    /// Creates a relay's budget, which counts only incomplete frames. A complete frame counts against its device
-    /// instead, so a hung device holds none of the relay's memory.
+    /// Creates the receive budget of a relay, a thread that forwards frames from client connections to device threads.
+    /// It counts only incomplete frames. A complete frame counts against its device instead, so a hung device holds
+    /// none of the relay's memory.
     pub(super) fn for_incomplete_frames(limit: usize) -> Budget {
         Budget {
             counts_complete_frames: false,
@@ -74,8 +75,9 @@ impl Budget {
         share.has_room(bytes) || self.used() == 0
     }
 
-    /// Returns the index in `waiting` of the queue to serve next, if memory is available for it. A key that holds no
-    /// memory is never skipped, because small frames could otherwise starve a large one.
+    /// Returns the index in `waiting` of the client whose connection gets receive memory next, if enough is available.
+    /// A client that needs more than is available is skipped only if it already holds memory, because small frames
+    /// could otherwise starve a large one.
     fn next_queue(&self) -> Option<usize> {
         let has_room = |(share, queue): &(Share, VecDeque<(ConnId, usize)>)| self.has_room(share, queue[0].1);
         let at = self.waiting.iter().position(|it| has_room(it) || it.0.held() == 0)?;
@@ -119,7 +121,8 @@ impl Budget {
         Some(share.charge(bytes))
     }
 
-    /// Like `reserve`, but also allocates the buffer. `bytes` must be a multiple of the block size.
+    /// Reserves `bytes` of the receive budget for the connection `who`, and allocates a buffer of that size. Returns
+    /// `None` if the connection must wait, as `reserve` does. `bytes` must be a multiple of the block size.
     pub(super) fn allocate(&mut self, who: ConnId, share: &Share, bytes: usize) -> Option<BudgetBuf> {
         assert!(bytes.is_multiple_of(BLOCK_BYTES), "{bytes} bytes are not whole blocks");
         Some(BudgetBuf {

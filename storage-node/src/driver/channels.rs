@@ -20,12 +20,14 @@ pub(super) struct Channel {
     pub(super) address: String,
     /// Share of the receive budget that belongs to the peer's key.
     share: Share,
-    /// Received frames that wait for memory, or for the client to read its responses. The channel's flow-control window
-    /// limits their size.
+    /// Received frames that wait for memory, or for the client to read its responses. The flow-control window of this
+    /// client session limits their total size.
     waiting: VecDeque<(Box<Envelope>, Charge)>,
-    /// Flow-control cost of the frames passed to the `DeviceHost` since credit was last returned to the client.
+    /// Flow-control credit, in bytes, that has not yet been returned to the client for the frames that the device has
+    /// started to process.
     consumed: usize,
-    /// Bytes of responses that the relay has not yet reported as taken by the connection.
+    /// Bytes of responses that were handed to the relay thread (which owns the client's socket), and that it has not
+    /// yet reported as consumed by the connection.
     unsent: usize,
     /// Set while the channel's requests are paused because too many responses are unsent. Holds the time at which
     /// sending last made progress.
@@ -104,8 +106,8 @@ impl DeviceLoop {
         }
     }
 
-    /// Enqueues a response. Returns whether the channel has just become congested, or `None` if `conn` is not a
-    /// channel.
+    /// Enqueues a response on the channel `conn`, a client session forwarded by a relay thread. Returns whether the
+    /// channel has just become congested (too many unsent responses), or `None` if `conn` is not a channel.
     pub(super) fn send_on_channel(&mut self, conn: ConnId, envelope: &Envelope) -> Option<bool> {
         let channel = self.channels.get_mut(&conn)?;
         if matches!(envelope.message, Message::Sealed(_)) {
@@ -121,8 +123,9 @@ impl DeviceLoop {
         Some(congests)
     }
 
-    /// Closes congested channels that have made no progress for `stall_timeout` while others wait for memory. Their
-    /// paused requests would otherwise hold that memory indefinitely.
+    /// Closes each channel (client session forwarded by a relay thread) whose client has read no responses for
+    /// `stall_timeout` while other clients wait for receive memory. Its paused requests would otherwise hold that
+    /// memory indefinitely.
     pub(super) fn sweep_channels(&mut self) {
         let others_wait = self.network.budget.waiting() > 0;
         let is_slow = |since| others_wait && since + self.limits.stall_timeout <= self.now;
@@ -135,14 +138,16 @@ impl DeviceLoop {
         }
     }
 
-    /// Closes a channel on the driver's initiative, and notifies the `DeviceHost` of the disconnect.
+    /// Closes a channel (a client session forwarded by a relay thread) on the driver's initiative, and notifies the
+    /// `DeviceHost` of the disconnect.
     pub(super) fn abort_channel(&mut self, conn: ConnId) {
         if self.close_channel(conn) {
             self.host.handle(self.now, HostEvent::Disconnected { conn });
         }
     }
 
-    /// Closes a channel and returns whether it was open. The relay still sends the responses already queued.
+    /// Closes a channel (a client session forwarded by a relay thread) and returns whether it was open. The relay still
+    /// sends the responses already queued.
     pub(super) fn close_channel(&mut self, conn: ConnId) -> bool {
         let Some(channel) = self.channels.remove(&conn) else {
             return false;

@@ -45,7 +45,8 @@ pub(super) enum TrustLevel {
     Unauthenticated,
     /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
     HelloAccepted,
-    /// The peer has sealed a volume on this connection, and may send any frame.
+    /// The peer has proved on this connection, with an accepted `Seal` request, that it is a volume's current writer.
+    /// It may send any frame, including frames with data.
     Holder,
 }
 
@@ -81,13 +82,14 @@ pub(super) struct Inbox {
     trust: TrustLevel,
     /// Arrival time of the first byte of the current incomplete frame.
     since: Option<Time>,
-    /// Time of the last progress, for stall detection: `PROGRESS_BYTES_MIN` bytes had arrived, or a data buffer was
-    /// allocated.
+    /// Time at which receiving last made progress, used to detect a stalled peer. Progress means that another
+    /// `PROGRESS_BYTES_MIN` bytes have arrived, or that a data buffer was allocated for a new frame.
     progress: Time,
-    /// Bytes received since the last time that `PROGRESS_BYTES_MIN` was reached.
+    /// Bytes received since receiving last counted as making progress. When this reaches `PROGRESS_BYTES_MIN`, it is
+    /// reset and the stall timer restarts.
     trickled: usize,
-    /// Share of the receive budget that belongs to the peer's key. A peer without a key uses the share of the Unix
-    /// socket.
+    /// The part of the device's receive memory budget that this connection is charged to, one for each peer key. All
+    /// peers without a key (those on the Unix socket) share one part.
     pub(super) share: Option<Share>,
 }
 
@@ -212,7 +214,8 @@ impl Inbox {
         }
     }
 
-    /// The channel and the length of the frame that was just parsed.
+    /// Returns the channel id (the session within the connection) and the length in bytes of the frame that was just
+    /// parsed.
     pub(super) fn last_frame(&self) -> (ChannelId, usize) {
         self.reader.as_ref().expect("it has just parsed").last_frame()
     }
@@ -251,8 +254,8 @@ fn admit(header: &FrameHeader, trust: TrustLevel) -> Result<(), FrameError> {
 /// The sending side of a connection.
 #[derive(Debug, Default)]
 pub(super) struct SendState {
-    /// Unsent plaintext. Only these bytes count towards the device's total, because `wire` limits its encrypted bytes
-    /// itself.
+    /// Plaintext waiting to be encrypted or sent. Only these bytes count towards the device-wide limit on unsent bytes,
+    /// because the TLS layer (`wire`) limits its encrypted bytes itself.
     queue: Outbox,
     pub(super) wire: Encryption,
     in_flight: bool,

@@ -21,11 +21,14 @@ use crate::store::MemoryShare;
 
 /// A command or query from the control thread to a device thread.
 pub(super) enum ControlMessage {
-    /// Drops the listed replicas, which the metadata servers of the given cluster incarnation no longer need.
+    /// Deletes the listed replicas from the device, because the metadata servers no longer need them. The cluster
+    /// incarnation identifies the metadata (since its last disaster recovery) that made the decision.
     Drop(ClusterIncarnation, Vec<HeldReplica>),
-    /// Switches to the cluster incarnation on the given card.
+    /// Makes the device switch to a new cluster incarnation, which begins with each disaster recovery of the metadata.
+    /// The card is the signed statement of that incarnation.
     Incarnation(IncarnationCard),
-    /// Queries the volumes stored on the device, for a metadata recovery with the given cluster incarnation.
+    /// Queries the volumes stored on the device, so that lost cluster metadata can be rebuilt from them. The cluster
+    /// incarnation identifies that recovery.
     StoredVolumes(ClusterIncarnation, oneshot::Sender<Option<Vec<VolumeReport>>>),
     /// Stores signed pages of the list of revoked keys on the device.
     StoreRevoked(cairn_proto::revoked::RevokedPages),
@@ -41,7 +44,8 @@ pub(super) enum ControlMessage {
     Memory(MemoryShare),
     /// Sets the cluster's feature level.
     Level(Level),
-    /// Sets the description of the node that serves the device.
+    /// Sets the text that describes the node serving the device, which is stored on the device to record its last
+    /// server.
     Server(String),
     /// Updates the tenant policy of the device's `DeviceHost`.
     Policy(crate::host::Policy),
@@ -53,8 +57,8 @@ pub(super) enum ControlMessage {
     Usage(oneshot::Sender<Usage>),
     /// Queries the device's load since the previous `Load` query.
     Load(oneshot::Sender<cairn_api::internal::DeviceSample>),
-    /// Passes the metadata leader's queries about frozen views and replica digests (`Mark`) to the device, which sends
-    /// back its responses.
+    /// Passes the metadata leader's queries about snapshots to the device: whether a replica has all data of a
+    /// snapshot, and a digest of that data. The device sends its responses back through the channel.
     Marks(Vec<Mark>, oneshot::Sender<Vec<Mark>>),
     /// Makes the thread panic, to simulate a bug.
     #[cfg(test)]

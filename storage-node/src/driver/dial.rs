@@ -19,7 +19,8 @@ use super::serve::DeviceLoop;
 use crate::host::{HostEvent, PeerId};
 
 impl DeviceLoop {
-    /// Starts connecting to the device described by `card`, on a helper thread.
+    /// Starts connecting to another device on a helper thread. `card` is the signed record of that device's address and
+    /// keys.
     pub(super) fn dial(&mut self, peer: PeerId, card: Arc<DeviceCard>) {
         let address = card.address().to_string();
         let queue = self.control.clone();

@@ -10,11 +10,13 @@ use cairn_proto::time::Time;
 use super::serve::DeviceLoop;
 use crate::host::ReplicaStore;
 
-/// Disk token of the test read and write. It cannot collide with the store's tokens, which count up from 1.
+/// Id of the read and the write that test whether a failed disk works again. It cannot collide with the ids of the
+/// store's own disk operations, which count up from 1.
 pub(super) const TRIAL: DiskToken = DiskToken(u64::MAX);
 
-/// Errors that do not clear by themselves: `ENOSPC` (no space for the file) and `EUCLEAN` (the index is inconsistent).
-/// Reopening would fail and make the data unreadable, so it is not attempted.
+/// Disk error numbers that do not clear by themselves: `ENOSPC` (no space for the file) and `EUCLEAN` (the index is
+/// inconsistent). After such an error the device stays open for reads, because reopening it would fail and make its
+/// data unreadable.
 const STAYS: [i32; 2] = [28, 117];
 
 /// State of the periodic test of whether a failed device's disk accepts writes again.
@@ -25,13 +27,13 @@ pub(super) enum DiskTest {
     Unneeded,
     /// The next test is due at the given time.
     Due(Time),
-    /// A test operation is in flight. No other is started until it completes.
+    /// The read or write that tests the disk is in flight. No other test is started until it completes.
     InFlight,
 }
 
 impl DiskTest {
-    /// Advances the state, and returns whether a disk test should start now. `first` is the time for the first test,
-    /// used if the failure is new.
+    /// Returns whether to test now if a failed disk accepts writes again, and updates the state accordingly. `failed`
+    /// is the store's disk error, if any. If the failure is new, the first test is scheduled for the time `first`.
     fn should_start(&mut self, now: Time, failed: Option<DiskError>, first: Time) -> bool {
         if failed.is_none_or(|error| STAYS.contains(&error.errno)) {
             return false;
@@ -62,8 +64,8 @@ impl DeviceLoop {
         }
     }
 
-    /// Handles a completion of the disk test. After the read, writes the block back; after a successful write, stops
-    /// the thread so that the device is reopened.
+    /// Handles a completed operation of the test of whether a failed disk accepts writes again. After the read, writes
+    /// the same block back; after a successful write, stops the thread so that the device is reopened.
     pub(super) fn handle_disk_test(&mut self, result: DiskCompletion) {
         match result.result {
             Ok(block) if !block.is_empty() => {

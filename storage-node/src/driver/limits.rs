@@ -7,10 +7,11 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 use super::engine::IoEngineSetting;
 
-/// Duration of the write benchmark that runs when a device is formatted. Small devices are assumed to be for testing,
-/// and get a proportionally shorter run.
+/// Duration of the write benchmark that measures a device's IOPS when it is formatted. Small devices are assumed to be
+/// for testing, and get a proportionally shorter benchmark.
 pub(super) const MEASURE_TIME: Duration = Duration::from_secs(3);
-/// Device size (256 GiB) from which the benchmark at format time runs for the full `MEASURE_TIME`.
+/// Minimum device size, in blocks (256 GiB), for which the IOPS benchmark at format time lasts the full `MEASURE_TIME`.
+/// It is proportionally shorter on smaller devices.
 pub(super) const MEASURE_FULL_BLOCKS: u64 = 64 << 20;
 /// Number of writes per flush in the benchmark at format time.
 pub(super) const MEASURE_DEPTH: u64 = 32;
@@ -36,10 +37,10 @@ pub(super) const EPOLL_EVENTS_MAX: usize = 256;
 /// Number of concurrent reads on a device that is opened read-only for inspection.
 pub(super) const READ_THREADS: usize = 16;
 
-/// Size of a connection's receive buffer until its hello is accepted.
+/// Size of a connection's receive buffer until the peer's initial `Hello` message is accepted.
 pub(super) const STAGE_BYTES_UNAUTHENTICATED: usize = 4 << 10;
-/// Size of a connection's receive buffer after its hello is accepted. It fits a header with the longest control part
-/// and some more, so that one receive can deliver many small requests.
+/// Size of a connection's receive buffer after the peer's `Hello` message is accepted. It holds the largest possible
+/// frame without its block data, plus some slack, so that one receive can deliver many small requests.
 pub(super) const STAGE_BYTES_PEER: usize = 68 << 10;
 /// Maximum number of buffers in an immediate non-blocking send. The I/O engine sends what the socket does not accept.
 pub(super) const SEND_PIECES_NOW: usize = 64;
@@ -52,11 +53,14 @@ pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
 /// Number of bytes of a frame that must arrive to count as progress. Together with `stall_timeout`, this sets the
 /// minimum receive rate while other connections wait for memory.
 pub(super) const PROGRESS_BYTES_MIN: usize = 256 << 10;
-/// Maximum number of relay threads per node. The number is also capped by the device count and by half the cores.
+/// Maximum number of relay threads per node. Relays serve the client connections of a node with several devices, and
+/// forward requests to the device threads. The number is also capped by the device count and by half the cores.
 pub(super) const RELAYS_MAX: usize = 16;
-/// Maximum number of new channels waiting to be picked up by a device thread.
+/// Maximum number of newly opened channels (client sessions forwarded by a relay thread) waiting to be picked up by a
+/// device thread.
 pub(super) const NEW_CHANNELS_MAX: usize = 1024;
-/// A device returns flow-control credit to the client after consuming this many bytes of a channel's window.
+/// Number of request bytes that a device consumes from one client session before it returns them to the client as
+/// flow-control credit: a quarter of the session's window.
 pub(super) const CREDIT_BYTES_MIN: usize = CHANNEL_WINDOW_BYTES / 4;
 /// Maximum number of threads that are opening connections to other devices at the same time.
 pub(super) const REACH_THREADS_MAX: usize = 64;
@@ -90,8 +94,8 @@ pub struct DriverLimits {
     /// Maximum bytes of received data held in memory for all connections together. Receiving pauses at the limit. One
     /// peer key gets at most half.
     pub receive_bytes: usize,
-    /// Maximum bytes of frames, over all channels of the device, that wait for memory from `receive_bytes`. A channel
-    /// that exceeds its key's share is closed.
+    /// Maximum bytes of requests that relay threads have forwarded to the device and that still wait for memory from
+    /// the `receive_bytes` budget. A client session is closed if its client would exceed its share of this limit.
     pub backlog_bytes: usize,
     /// High watermark for the unsent bytes of one connection. Above it, the connection's requests are paused and its
     /// socket is not read.
@@ -112,7 +116,8 @@ pub struct DriverLimits {
     pub stall_timeout: Duration,
     /// Time after which a connection is closed if the peer accepts none of the queued bytes.
     pub send_timeout: Duration,
-    /// Time after which an outstanding disk operation makes the device count as failed, until that operation completes.
+    /// Timeout for a disk operation. While any operation has been outstanding for longer, the device is reported as
+    /// failed.
     pub disk_timeout: Duration,
     /// Delay after a failed write before testing whether the disk accepts writes again.
     pub disk_test_delay: Duration,
@@ -121,7 +126,8 @@ pub struct DriverLimits {
     pub open_min: Duration,
     /// Maximum time for which the thread busy-polls before it sleeps. Zero disables busy polling.
     pub busy_poll: Duration,
-    /// The I/O engine of the devices and the relays.
+    /// Choice of I/O engine (io_uring or worker threads) for the device threads, and for the relay threads that forward
+    /// client requests to them.
     pub io_engine: IoEngineSetting,
 }
 
@@ -156,8 +162,8 @@ impl Default for DriverLimits {
 
 /// Bytes that a device file leaves free in its file system, for metadata servers and logs.
 pub(super) const FILE_SYSTEM_RESERVE_BYTES: u64 = 256 << 20;
-/// Granularity, in blocks, at which a device file is searched for space it has already allocated, once its file system
-/// has only the reserve left.
+/// Step size, in blocks, for probing which space a file-backed device had already preallocated before a restart. Used
+/// when its file system is nearly full, so that probing allocates at most this much new space.
 pub(super) const ROOM_STEP_BLOCKS: u64 = 64;
 
 const _: () = assert!(STAGE_BYTES_PEER >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
@@ -167,6 +173,6 @@ const _: () = assert!(FRAME_DATA_BYTES_MAX <= 4 << 20);
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of log lines about rejected requests, per credential and `LOG_INTERVAL`.
 pub(super) const LOGGED_REFUSALS_MAX: u32 = 10;
-/// Maximum number of log lines about hellos, seals and traced requests, per credential and `LOG_INTERVAL`. It is high
-/// because a hypervisor may start all its VMs at once.
+/// Maximum number of log lines about `Hello` requests, `Seal` requests (volume attachments) and traced requests, per
+/// credential and `LOG_INTERVAL`. It is high because a hypervisor may start all its VMs at once.
 pub(super) const LOGGED_RESPONSES_MAX: u32 = 1000;

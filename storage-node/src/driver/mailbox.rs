@@ -12,35 +12,41 @@ use cairn_trust::pool::Charge;
 use super::listeners::AcceptedSocket;
 use crate::host::{ConnId, RemotePeer};
 
-/// A message to a device thread. Each channel is identified by its own [`ConnId`].
+/// A message from the accepting thread or a relay thread to a device thread. Each channel (a client session that a
+/// relay forwards to the device) is identified by its own [`ConnId`].
 pub(super) enum DeviceMessage {
     /// A new connection for the device thread to serve directly, because the node has no other device.
     Accepted(AcceptedSocket),
-    /// A new channel, with its authenticated peer and the peer's description for logs. It counts against the device's
-    /// limit on new channels until the charge is dropped.
+    /// A relay thread has opened a channel (a client session with this device). Holds the route for responses, the
+    /// authenticated peer, the peer's description for logs, and a reservation against the device's limit on newly
+    /// opened channels.
     Opened(ReturnPath, Option<RemotePeer>, String, Charge),
-    /// A frame received on a channel, with its charge against the device's backlog.
+    /// A request frame that a relay thread received from a client, with its reservation against the device's limit on
+    /// queued request bytes.
     Frame(ConnId, Box<Envelope>, Charge),
-    /// Reports the number of response bytes that the channel's connection has accepted. 0 means that the connection is
-    /// congested but its peer is still reading.
+    /// Reports how many more response bytes the client's connection has accepted, so that the device may send more. 0
+    /// means that the connection is congested but the client is still reading.
     Consumed(ConnId, usize),
     Closed(ConnId),
 }
 
-/// A message to a relay thread.
+/// A message to a relay thread, which serves client connections and forwards their frames to and from the device
+/// threads.
 pub(super) enum RelayMessage {
     Accepted(AcceptedSocket),
     Frame(ConnId, EncodedFrame),
-    /// The client has sealed a volume on the channel, so it may now send frames with data.
+    /// The device has accepted a `Seal` request on this client session, which proves that the client is a volume's
+    /// writer. The client may now send frames with data.
     Sealed(ConnId),
-    /// The device has consumed frames with the given flow-control cost, which can be credited back to the client.
+    /// The device has consumed request frames of the given total size from this client session. The relay returns that
+    /// amount to the client as flow-control credit.
     Consumed(ConnId, usize),
     Closed(ConnId),
     Stop,
 }
 
-/// A device's handle for sending to the relay of a channel. Dropping it closes the channel, even if the device thread
-/// panics.
+/// A device thread's handle for sending responses on one channel (client session), through the relay thread that owns
+/// the client's connection. Dropping it closes the channel, even if the device thread panics.
 pub(super) struct ReturnPath {
     pub(super) id: ConnId,
     pub(super) channel: ChannelId,
@@ -120,8 +126,8 @@ impl<T> Drop for Receiver<T> {
     }
 }
 
-/// Defers wakeups, so that each receiver is woken once per event loop iteration and its messages share one commit or
-/// one send.
+/// The mailboxes that were sent a message in this event loop iteration, and whose threads are woken together at its
+/// end. Each receiver is thus woken once, and can handle all its messages in one disk commit or one socket send.
 pub(super) struct WakeBatch<T>(Vec<Arc<Mailbox<T>>>);
 
 impl<T> Default for WakeBatch<T> {

@@ -23,7 +23,8 @@ use crate::host::{ConnId, HostEvent, PeerId};
 
 /// An event from `Network::poll` that the owning thread must handle.
 pub(super) enum NetworkEvent {
-    /// A frame received from a client, with its cost against the channel's flow-control window.
+    /// A frame received from a client. `channel` identifies the session within the connection, and `cost` is the number
+    /// of bytes that the frame takes from that session's flow-control window.
     Frame {
         conn: ConnId,
         channel: ChannelId,
@@ -35,20 +36,22 @@ pub(super) enum NetworkEvent {
     Event(HostEvent),
     /// The connection is no longer congested: its unsent bytes have fallen below the low watermark.
     Uncongested(ConnId),
-    /// Memory is now available for a waiting channel. The caller must either reserve it or remove the channel from the
-    /// wait queue with `Budget::remove_waiter`.
+    /// Receive memory is now available for a channel (a client session forwarded by a relay thread) that was waiting
+    /// for it. The caller must either reserve the memory or remove the channel from the wait queue with
+    /// `Budget::remove_waiter`.
     MemoryAvailable(ConnId),
 }
 
-/// Allocates a process-wide unique id for a connection or channel. A device serves both kinds, and several threads
-/// create them.
+/// Allocates a process-wide unique id for a socket connection or for a channel (a client session forwarded by a relay
+/// thread). The counter is global because a device serves both kinds, and several threads create them.
 pub(super) fn next_conn_id() -> ConnId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     ConnId(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 pub(super) struct Network {
-    /// Label for logs and metrics: the device's UUID, or `all` for a relay.
+    /// Value of the `device` label in logs and metrics: the device's UUID, or `all` on a relay thread, which serves
+    /// connections for all devices.
     pub(super) device: String,
     pub(super) auth: Auth,
     pub(super) limits: DriverLimits,

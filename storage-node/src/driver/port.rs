@@ -22,13 +22,14 @@ use super::listeners::{AcceptedSocket, Listeners};
 use super::mailbox::{DeviceMessage, Mailbox, RelayMessage};
 use super::relay::RelayThread;
 
-/// Handle through which the port and the relays send to one device thread.
+/// Handle through which the accepting thread and the relay threads (which forward client requests) send messages to one
+/// device thread.
 pub(super) struct DeviceEndpoint {
     pub(super) mailbox: Arc<Mailbox<DeviceMessage>>,
     control: Arc<ControlQueue>,
-    /// Limits the total cost of the frames that were sent to the device thread but not yet consumed.
+    /// Limits the total bytes of request frames that were forwarded to the device thread but not yet consumed by it.
     pub(super) backlog: Pool<Owner>,
-    /// Limits the number of new channels that the device thread has not yet picked up.
+    /// Limits the number of newly opened channels (client sessions) that the device thread has not yet picked up.
     pub(super) new_channels: Pool<Owner>,
 }
 
@@ -161,7 +162,8 @@ struct Acceptor {
     devices: Arc<DeviceRegistry>,
     identity: Identity,
     limits: DriverLimits,
-    /// Relay threads in round-robin order. The last one received the most recent connection.
+    /// Relay threads, which serve client connections and forward their requests to the devices, in round-robin order.
+    /// The last one received the most recent connection.
     relays: Vec<RelayThread>,
     relays_max: usize,
 }
@@ -202,8 +204,8 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Picks the relay for the next connection, round-robin. Relays are started on demand, which also replaces one that
-    /// has panicked.
+    /// Picks the relay thread that will serve the next client connection, round-robin. Relay threads are started on
+    /// demand, which also replaces one that has panicked.
     fn next_relay(&mut self) -> io::Result<&RelayThread> {
         self.relays.retain(|relay| !relay.mailbox.is_closed());
         if self.relays.len()

@@ -30,8 +30,8 @@ impl DeviceLoop {
     }
 }
 
-/// Preallocates the block range `wanted` of a file, without using the file system's reserve. Returns the first block
-/// that could not be allocated, or the end of the range.
+/// Preallocates the block range `wanted` of a file, leaving at least `FILE_SYSTEM_RESERVE_BYTES` free in its file
+/// system. Returns the first block that could not be allocated, or the end of the range.
 fn preallocate(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     // Some file systems do not report their size.
     let known = fstatvfs(file).ok().filter(|found| found.f_blocks > 0);
@@ -42,8 +42,9 @@ fn preallocate(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     }
 }
 
-/// Like [`preallocate`], but also rediscovers space that was preallocated before the restart. This may use up to
-/// `ROOM_STEP_BLOCKS` of the reserve.
+/// Like [`preallocate`], but also rediscovers space that the file had preallocated before the restart, even if the file
+/// system is nearly full. Probing for it may take up to `ROOM_STEP_BLOCKS` blocks of the space that is normally left
+/// free.
 pub(super) fn preallocate_on_open(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     let taken = || fstat(file).map(|found| found.st_blocks);
     let mut end = preallocate(file, wanted.clone());

@@ -72,29 +72,33 @@ impl RelayThread {
     }
 }
 
-/// A connection whose peer is authenticated.
+/// The relay thread's state for one client connection whose peer is authenticated.
 struct Client {
     remote: Option<RemotePeer>,
-    /// Whether the client's first hello requested multiplexed channels. If not, the connection closes when its only
-    /// session ends.
+    /// Whether the client asked, in its `Hello`, to multiplex sessions with several devices over this connection. If
+    /// not, the connection closes when its only session ends.
     is_shared: bool,
     channels: BTreeMap<ChannelId, ConnId>,
-    /// Time at which the connection was authenticated or its last channel closed.
+    /// Time since which the connection has had no session with a device: when it was authenticated, or when its last
+    /// session closed.
     unused_since: Time,
 }
 
-/// The relay's state for one channel. Dropping it notifies the device that the channel is closed.
+/// The relay thread's state for one channel, a client's session with one device. Dropping it notifies the device that
+/// the channel is closed.
 struct Route {
     id: ConnId,
     conn: ConnId,
     channel: ChannelId,
     device: Arc<DeviceEndpoint>,
-    /// Share of the device's backlog that belongs to the client's key.
+    /// This client's share of the limit on request bytes queued for the device. All sessions with the same client key
+    /// use one share.
     backlog: Share,
     is_sealed: bool,
-    /// Used part of the flow-control window: the cost of the frames not yet credited back to the client.
+    /// Used part of the session's flow-control window: bytes of request frames not yet credited back to the client.
     window_used: usize,
-    /// Bytes of responses that the device still counts as unsent.
+    /// Bytes of responses that the relay has queued on the client's connection but not yet acknowledged to the device
+    /// thread, which counts them as unsent until then.
     response_bytes: usize,
 }
 
@@ -110,7 +114,8 @@ struct Relay {
     mail: Receiver<RelayMessage>,
     batch: WakeBatch<DeviceMessage>,
     clients: BTreeMap<ConnId, Client>,
-    /// Limits the number of connections without a channel. The devices limit the others.
+    /// Limits the number of connections that have no session with any device. Connections with a session are limited by
+    /// the devices.
     unused: PendingConnections<ConnId>,
     routes: BTreeMap<ConnId, Route>,
     is_stopping: bool,
@@ -245,7 +250,8 @@ impl Relay {
         );
     }
 
-    /// Opens a channel to the device named in `hello`. That device validates the hello.
+    /// Opens a channel (a client session) to the device named in the client's `hello` message. Returns its id, or
+    /// `None` if it is refused. The device itself validates the hello.
     fn open(&mut self, conn: ConnId, channel: ChannelId, correlation: Correlation, hello: &Hello) -> Option<ConnId> {
         let client = self.clients.get_mut(&conn)?;
         client.is_shared |= hello.features & features::CHANNELS != 0;
@@ -335,8 +341,8 @@ impl Relay {
         }
     }
 
-    /// Reports the accumulated response bytes to the device as taken, so that it can send more, unless the client's
-    /// connection is congested.
+    /// Acknowledges to the device thread the response bytes that have accumulated on the client session `id`, so that
+    /// the device can send more. Does nothing while the amount is small or the client's connection is congested.
     fn ack_responses(&mut self, id: ConnId) {
         let route = self.routes.get_mut(&id).expect("the caller has looked");
         if route.response_bytes >= self.network.limits.send_bytes_low / 2 && !self.network.is_congested(route.conn) {
@@ -359,7 +365,8 @@ impl Relay {
         self.end_channel(route.conn, route.channel);
     }
 
-    /// Notifies the client that a channel is closed. A connection without multiplexing is closed instead.
+    /// Notifies the client that `channel`, one of the device sessions multiplexed over its connection, is closed. A
+    /// connection without multiplexing is closed instead.
     fn end_channel(&mut self, conn: ConnId, channel: ChannelId) {
         match self.clients.get(&conn).is_some_and(|client| client.is_shared) {
             true => send_message(&mut self.network, conn, channel, Message::Close(Empty)),

@@ -64,10 +64,12 @@ pub(super) struct DeviceLoop {
     pub(super) file: Arc<OwnedFd>,
     pub(super) host: DeviceHost,
     pub(super) device: DeviceId,
-    /// Connections that this thread serves directly, without a relay.
+    /// Connections whose sockets this device thread serves itself, as opposed to client sessions that a relay thread
+    /// forwards to it.
     pub(super) network: Network,
     pub(super) channels: BTreeMap<ConnId, Channel>,
-    /// Total bytes of responses on all channels that the relays have not yet reported as taken.
+    /// Total bytes of responses that were handed to the relay threads (which own the clients' sockets), and that they
+    /// have not yet reported as consumed.
     pub(super) unsent: usize,
     pub(super) mail: Receiver<DeviceMessage>,
     pub(super) batch: WakeBatch<RelayMessage>,
@@ -79,7 +81,8 @@ pub(super) struct DeviceLoop {
     run_queue: RunQueue,
     logged_refusals: LogQuota,
     logged_responses: LogQuota,
-    /// Connection attempts to other devices that are in progress, each with the card of its target device.
+    /// Connection attempts to other devices that are in progress, each with the signed record of its target's address
+    /// and keys.
     pub(super) dialing: BTreeMap<PeerId, Arc<DeviceCard>>,
     /// Number of running helper threads that connect to other devices, including those whose attempt was cancelled.
     pub(super) dial_threads: usize,
@@ -187,8 +190,8 @@ impl DeviceLoop {
             .map_or(Ok(()), |error| Err(DriverError::Failed(error)))
     }
 
-    /// Waits briefly for the remaining background disk operations (a checkpoint, zeroing ahead) to complete.
-    /// Correctness does not depend on them.
+    /// At shutdown, waits briefly for the remaining background disk operations to complete, such as writing a
+    /// checkpoint or pre-zeroing file space. Correctness does not depend on them.
     fn drain_disk(&mut self) {
         self.control.stop();
         let end = self.now + LINGER;
@@ -210,7 +213,8 @@ impl DeviceLoop {
         }
     }
 
-    /// Passes all pending frames and events of the directly served connections to the `DeviceHost`.
+    /// Passes all pending frames and connection events from the sockets that this thread serves itself to the device's
+    /// request handler (`DeviceHost`).
     fn poll_network(&mut self) {
         while let Some(network_event) = self.network.poll() {
             match network_event {
@@ -249,7 +253,8 @@ impl DeviceLoop {
         self.execute_actions();
     }
 
-    /// Returns a description of the peer of a connection or channel, for logs.
+    /// Returns a description of the peer of `conn`, for logs. `conn` is a socket connection or a client session
+    /// forwarded by a relay thread.
     pub(super) fn address(&self, conn: ConnId) -> &str {
         self.channels
             .get(&conn)

@@ -32,9 +32,9 @@ pub struct ThreadConfig {
     pub format: Option<FormatParams>,
     /// UUID that the device must have. `None` when the device is to be formatted.
     pub expect: Option<DeviceUuid>,
-    /// The node's key, the cluster's root, and the revoked keys.
+    /// TLS identity of the node: its key and certificate, the root keys that it trusts, and the list of revoked keys.
     pub node: cairn_trust::Identity,
-    /// Limits of the `DeviceHost`.
+    /// Limits of the `DeviceHost`, the state machine that checks and schedules the device's client requests.
     pub host: HostLimits,
     /// Settings for background work (scrub and compaction). The wall-clock time in them is replaced with the machine's.
     pub background: BackgroundConfig,
@@ -47,7 +47,7 @@ pub struct ThreadConfig {
 pub struct OpenedDevice {
     /// Identity of the device, as recorded when it was formatted.
     pub identity: Identity,
-    /// The store's commit sequence number after recovery.
+    /// Sequence number of the last commit that the store recovered from its log when the device was opened.
     pub recovered: CommitSeq,
     /// The I/O engine that the device uses.
     pub io_engine: IoEngine,
@@ -73,7 +73,7 @@ pub enum DriverError {
     /// A write or flush failed. The device acknowledges nothing until it is reopened.
     #[error("it could not be written to ({0}), and is to be opened anew")]
     Failed(#[source] DiskError),
-    /// The device's disk is gone, and a different disk is now at its path.
+    /// The disk that backed the device has disappeared, and its path now refers to a different disk.
     #[error("its disk is gone, and another one stands at its path")]
     Replaced,
     /// The thread was asked to stop while it was still opening the device.
@@ -141,14 +141,17 @@ impl DeviceThread {
         response.await.ok()
     }
 
-    /// Calls [`DeviceHost::marks`] on the device thread. Returns `None` if the thread has exited or is stuck.
+    /// Has the device answer the metadata leader's `queries` about snapshots: whether a replica has all data of a
+    /// snapshot, and a digest of that data (see [`DeviceHost::marks`]). Returns `None` if the device thread has exited
+    /// or is stuck.
     pub async fn marks(&self, queries: Vec<Mark>) -> Option<Vec<Mark>> {
         let (reply, response) = oneshot::channel();
         self.control.push(ControlMessage::Marks(queries, reply)).then_some(())?;
         response.await.ok()
     }
 
-    /// Asks the device to adopt and persist the cluster incarnation on `card`. Returns `false` if the thread is stuck.
+    /// Asks the device to adopt and persist the cluster incarnation (which changes with each disaster recovery of the
+    /// metadata) stated by the signed `card`. Returns `false` if the device thread is stuck.
     pub fn adopt_incarnation(&self, card: IncarnationCard) -> bool {
         self.control.push(ControlMessage::Incarnation(card))
     }
@@ -166,8 +169,9 @@ impl DeviceThread {
         response.await.ok()
     }
 
-    /// Returns the device's volumes for a metadata recovery (see [`DeviceHost::stored_volumes`]). Also returns `None` if the
-    /// thread has exited or is stuck.
+    /// Returns the volumes stored on the device, from which lost cluster metadata is rebuilt. Returns `None` if the
+    /// device is not yet ready to report under `incarnation` (see [`DeviceHost::stored_volumes`]), or if its thread has
+    /// exited or is stuck.
     pub async fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
         let (reply, response) = oneshot::channel();
         self.control
@@ -176,8 +180,9 @@ impl DeviceThread {
         response.await.ok()?
     }
 
-    /// Asks the device to drop `replicas`, given as the device reported them, which the metadata of `incarnation` no
-    /// longer needs. Returns `false` if the thread is stuck.
+    /// Asks the device to delete `replicas`, entries of its reported inventory that the metadata servers no longer
+    /// need. The device ignores the request if `incarnation`, the cluster incarnation of those servers, is not the one
+    /// that it follows. Returns `false` if the device thread is stuck.
     pub fn drop_replicas(&self, incarnation: ClusterIncarnation, replicas: Vec<HeldReplica>) -> bool {
         self.control.push(ControlMessage::Drop(incarnation, replicas))
     }

@@ -19,12 +19,14 @@ use crate::process::device::{Device, Phase};
 
 /// Delay before retrying after reaching the metadata servers of a different cluster.
 const WRONG_CLUSTER_PAUSE: Duration = Duration::from_secs(5);
-/// Maximum encoded size of the volumes on one page of a recovery report. The metadata service accepts requests of up to
-/// 256 KiB.
+/// Maximum encoded bytes of volume entries in one request with which a device reports its content for rebuilding lost
+/// metadata. The metadata service accepts requests of up to 256 KiB.
 const FOUND_PAGE_BYTES_MAX: usize = 240 << 10;
 
 impl Reporter {
-    /// Propagates the highest known cluster incarnation to the metadata client and to all devices.
+    /// Passes the highest cluster incarnation known on this node to the metadata client and to all devices. Each
+    /// disaster recovery of the metadata raises the incarnation, so the highest one identifies the current metadata
+    /// servers.
     pub(super) fn propagate_incarnation(&self, devices: &[Device]) {
         for card in devices.iter().filter_map(durable_card) {
             self.meta.observe_incarnation(card.clone());
@@ -43,8 +45,9 @@ impl Reporter {
         }
     }
 
-    /// Fetches the signed list of revoked keys and passes it to the devices. During a metadata recovery, a device must
-    /// first report the list that it already has.
+    /// Fetches the signed list of revoked keys from the metadata service and has the devices store it. While lost
+    /// metadata is being rebuilt from the devices, a device is skipped until it has reported the list that it already
+    /// stores.
     pub(super) async fn propagate_revoked(
         &mut self,
         response: &internal::HeartbeatResponse,
@@ -87,8 +90,9 @@ impl Reporter {
         Ok(())
     }
 
-    /// Adopts the incarnation card from a metadata response, and returns its incarnation. Fails if a recovery has
-    /// replaced the responding servers, in which case the response must be ignored.
+    /// Checks that a response comes from the current metadata servers. `card` is the response's signed statement of the
+    /// cluster incarnation, which each disaster recovery of the metadata raises. Adopts and returns that incarnation.
+    /// Fails if a higher one is known, in which case the response must be ignored.
     pub(super) fn check_response(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
         let card = IncarnationCard::from_bytes(card);
         let theirs = card.as_ref().map(IncarnationCard::incarnation);
@@ -171,12 +175,14 @@ fn durable_card(device: &Device) -> Option<&IncarnationCard> {
     device.last_status.as_ref()?.incarnation.as_ref()
 }
 
-/// Whether `device` has durably stored the card of the cluster incarnation `incarnation`.
+/// Whether `device` has durably recorded `incarnation` as the current cluster incarnation (which changes with each
+/// disaster recovery of the metadata).
 pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool {
     durable_card(device).is_some_and(|card| card.incarnation() == incarnation)
 }
 
-/// Splits `found` into pages that fit in one metadata request each. An empty list yields one empty page.
+/// Splits the volume reports in `found` into pages that fit in one request to the metadata service each. An empty list
+/// yields one empty page.
 fn pages(found: &[VolumeReport]) -> Vec<Vec<internal::FoundVolume>> {
     let mut pages = Vec::new();
     let mut page = Vec::new();

@@ -19,7 +19,8 @@ const USAGE_PAGE: usize = 4096;
 /// The space usage last reported for a device.
 pub(super) struct ReportedUsage {
     at: Instant,
-    /// Commit sequence of the device that `usage` is at least as recent as.
+    /// The device's commit sequence number as read just before `usage` was collected. No new report is needed while the
+    /// number stays the same.
     commit: CommitSeq,
     usage: Usage,
 }
@@ -65,8 +66,8 @@ impl Reporter {
     }
 }
 
-/// Builds the report pages for the replicas whose usage differs from `last`. If a replica is gone, builds a full
-/// report, since only a full report can express a removal.
+/// Builds the pages of a space usage report for the replicas whose `usage` differs from `last`, the previously reported
+/// usage. If a replica is gone, builds a full report, since only a full report can express a removal.
 fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageRequest> {
     let last = last.filter(|last| last.keys().all(|group| usage.contains_key(group)));
     let mut page = internal::ReportUsageRequest {

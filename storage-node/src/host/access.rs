@@ -16,20 +16,23 @@ use super::{CloseReason, ConnId, DeviceHost, ReplicaStore};
 /// Access level of a connection to a volume. Each level includes the preceding ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Access {
-    /// Allows only `Read`. Given to a storage node that presents a capability issued to another key.
+    /// Allows only `Read` requests. Given to another storage node that presents a client's capability (signed access
+    /// token) in order to copy blocks on that client's behalf.
     Read,
-    /// Allows `Read`, `Seal` and `Confirm`.
+    /// Allows `Read`, `Seal` and `Confirm` requests. Given to a client with a read-only capability, which reads the
+    /// volume without taking it over from its writer.
     Probe,
     /// Allows all requests.
     Write,
 }
 
-/// The revoked keys, and caches of capabilities and device cards whose signatures were verified.
+/// The revoked keys, and caches of the signed objects that were already verified: capabilities (access tokens for
+/// volumes) and device cards (a device's address and keys).
 #[derive(Default)]
 pub(super) struct TrustCache {
     pub(super) revoked: Arc<RevokedKeys>,
-    /// Recently verified capabilities. They are cached, like `cards`, because every fetch presents both again and
-    /// verifying a signature is slow.
+    /// Capabilities (signed access tokens) whose signatures were verified recently. They are cached because every
+    /// device-to-device copy request presents one again, and verifying a signature is slow.
     capabilities: VecDeque<Capability>,
     cards: VecDeque<DeviceCard>,
 }
@@ -104,7 +107,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Checks that the cluster's root key signed the device card.
+    /// Checks that the cluster's root key signed `card`, the record of another device's address and keys.
     pub(super) fn check_card(&mut self, card: &DeviceCard) -> Result<(), Failed> {
         let verify = || card.is_valid(&self.config.roots, self.config.cluster);
         if !verify_once(&mut self.keys.cards, card, verify) {

@@ -48,7 +48,8 @@ pub struct RemotePeer {
 pub struct HostConfig {
     /// Cluster that the device belongs to, according to its superblock.
     pub cluster: ClusterId,
-    /// The public keys that sign capabilities and device cards.
+    /// The cluster's public root keys, used to verify capabilities (access tokens for volumes) and device cards (other
+    /// devices' addresses and keys).
     pub roots: Roots,
     /// Id of the device, according to its superblock.
     pub device: DeviceId,
@@ -73,7 +74,7 @@ impl HostConfig {
     }
 }
 
-/// An input event for the `DeviceHost`.
+/// An input event for the `DeviceHost`, the I/O-free state machine that serves one device's requests.
 #[derive(Clone, Debug)]
 pub enum HostEvent {
     /// A peer has connected. Its first message must be a hello.
@@ -112,8 +113,9 @@ pub enum HostEvent {
         /// Replicas to drop, with the epochs that the device reported in its inventory.
         replicas: Vec<HeldReplica>,
     },
-    /// The highest cluster incarnation that the node knows. The node repeats this event until
-    /// [`HostStatus::incarnation`] shows that it is durable.
+    /// Signed statement of the highest cluster incarnation that the node knows; each disaster recovery of the metadata
+    /// raises the incarnation. The node repeats this event until [`HostStatus::incarnation`] shows that the device has
+    /// stored it.
     Incarnation(IncarnationCard),
     /// An operator has requested a scrub of the whole device. A pass starts unless one is in progress.
     Scrub,
@@ -130,8 +132,8 @@ pub struct HeldReplica {
 }
 
 impl HeldReplica {
-    /// Returns the placeholder inventory entry for a volume that has a seal but no replica on the device. Its group
-    /// index, 255, is never used by a real group.
+    /// Returns the placeholder inventory entry for a volume of which the device stores only a seal (the writer's
+    /// generation, kept for fencing) and no replica. Its group index, 255, is never used by a real group.
     pub fn seal_of(volume: VolumeId) -> HeldReplica {
         let index = GroupIndex(u8::MAX);
         HeldReplica {
@@ -141,7 +143,8 @@ impl HeldReplica {
     }
 }
 
-/// An output of the `DeviceHost`. The driver must execute the actions in order.
+/// An I/O action requested by the `DeviceHost`, the I/O-free state machine that serves one device's requests. The
+/// driver must execute the actions in order.
 #[derive(Clone, Debug)]
 pub enum HostAction {
     /// Sends a frame to a client.
@@ -158,7 +161,7 @@ pub enum HostAction {
     Dial {
         /// Id assigned to the new connection.
         peer: PeerId,
-        /// Address and keys of the target device. The card's signature has already been verified.
+        /// Signed record of the target device's address and keys. The signature has already been verified.
         card: Arc<DeviceCard>,
     },
     /// Sends a frame to another device.
@@ -187,7 +190,8 @@ pub enum CloseReason {
     Flood,
     /// A connection limit was reached. Holds the number of open connections counted against it.
     TooMany(usize),
-    /// The connection was evicted for a new one, being the longest idle of those that had presented no capability.
+    /// The connection was evicted to make space for a new one. It was the longest idle of the connections that had
+    /// presented no capability (signed access token) for any volume.
     Evicted,
     /// The peer's key, or the key of a capability that it presented, is revoked.
     Revoked(Fingerprint),
@@ -227,10 +231,11 @@ pub struct HostStatus {
     pub failed: Option<String>,
     /// Hash of the set of replicas on the device, used to detect changes to the set.
     pub inventory_digest: u64,
-    /// Card of the cluster incarnation that the device has durably stored.
+    /// Signed statement of the cluster incarnation that the device has durably stored, if any. Each disaster recovery
+    /// of the metadata raises the incarnation.
     pub incarnation: Option<IncarnationCard>,
-    /// The volume with the highest id that has a replica on the device, with just one of its signed group
-    /// configurations.
+    /// The volume with the highest id that has a replica on the device, with one of its signed group configurations as
+    /// proof. The metadata service uses it to detect that its own state is outdated.
     pub last_volume: Option<cairn_proto::volume_report::VolumeReport>,
     /// Number of connections whose hello has been accepted.
     pub peers: usize,
@@ -240,7 +245,7 @@ pub struct HostStatus {
     pub requests: usize,
     /// Number of requests waiting in the scheduler's queues, not yet submitted to the store.
     pub queued: usize,
-    /// Number of fetches waiting for data from other devices.
+    /// Number of fetches (requests to copy blocks directly from another device) that are waiting for their data.
     pub fetching: usize,
     /// Bytes requested from other devices and not yet received.
     pub fetching_bytes: u64,
@@ -248,8 +253,8 @@ pub struct HostStatus {
     pub fetch_peers: usize,
     /// Total bytes fetched from other devices since the device was opened.
     pub fetched_bytes: u64,
-    /// Sorted list of the attachments whose holder is connected and has not released the volume. Limited to `HELD_MAX`
-    /// entries.
+    /// Sorted list of the volume attachments (volume and generation) whose writing client is connected to the device
+    /// and has not released the volume. Limited to `HELD_MAX` entries.
     pub held: Vec<Holder>,
     /// Sorted list of at most 64 volumes that have known damaged blocks on this device.
     pub damaged_volumes: Vec<VolumeId>,

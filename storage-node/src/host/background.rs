@@ -1,7 +1,7 @@
 //! Background work of a device: the scrub, which verifies all stored data, and compaction, which defragments it. Both
 //! are rate-limited and use the queues of the scrub class. Compaction runs only while guest load is low, or for data
-//! that reads find fragmented (see `compact_read.rs`). When large writes lack long free runs, regions are cleared at
-//! the pace of those writes.
+//! that reads find fragmented (see `compact_read.rs`). When large free extents run short, *region clearing* moves data
+//! out of the way to create more, at the pace of the writes.
 //!
 //! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
 //! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
@@ -71,7 +71,7 @@ pub struct ScrubStatus {
     pub damaged_metadata: u64,
     /// Number of blocks moved by compaction since startup.
     pub moved_blocks: u64,
-    /// Whether the current pass has run for longer than the scrub interval.
+    /// Whether the current scrub pass has run for longer than the configured interval between passes.
     pub is_overdue: bool,
 }
 
@@ -146,7 +146,8 @@ impl Pacer {
     }
 }
 
-/// Schedules a device's background work: scrub, compaction and clearing of regions.
+/// Schedules a device's background work: scrub, compaction, and region clearing (moving data to create large free
+/// extents).
 #[derive(Debug)]
 pub(super) struct BackgroundScheduler {
     config: BackgroundConfig,
@@ -159,33 +160,35 @@ pub(super) struct BackgroundScheduler {
     save: bool,
     /// Whether an operator has requested a scrub pass that has not started yet.
     scrub_requested: bool,
-    /// Whether an operator is waiting for the current pass, which then runs at the maximum rate.
+    /// Whether an operator has requested the current scrub pass, which then runs at the maximum rate.
     is_expedited: bool,
     /// Start time of the last scrub pass, or the time of startup if that is later.
     pass_began: Time,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
     compaction: Pacer,
-    /// Rate limiter for clearing regions, which creates free runs for large writes. Clearing has priority over
-    /// compaction and never runs at the same time.
+    /// Rate limiter for region clearing, which moves data to create large free extents for large writes. Clearing has
+    /// priority over compaction and never runs at the same time.
     clearing: Pacer,
-    /// Total number of blocks that the store has written. `Some` only while the store needs regions cleared.
+    /// Total number of blocks that the store has written, which paces region clearing (moving data to create large free
+    /// extents). `Some` only while the store is short of such extents.
     written: Option<u64>,
-    /// Value that `written` must reach before the next clearing step may run while guests are busy.
+    /// Total of written blocks that the store must reach before region clearing (moving data to create large free
+    /// extents) may take its next step while guests are busy. This limits it to one block moved per block written.
     clears_from: u64,
     cursor: ScrubCursor,
-    /// Whether the next compaction step starts a new round. A round may return to the start of the device after space
-    /// was freed for the data to be moved.
+    /// Whether the next compaction step starts a new round over the whole device. The cursor alone does not show this,
+    /// because a round may return to the start of the device after freeing space for the data to be moved.
     begins_round: bool,
     /// Whether the current compaction round has moved any block.
     round_moved: bool,
     /// Number of writes since the current compaction round began.
     round_writes: u64,
     moved_blocks: u64,
-    /// Number of read-triggered compactions in flight. None starts while a regular compaction step is in flight, and
-    /// vice versa.
+    /// Number of compactions in flight for ranges that guest reads found fragmented. None starts while a regular
+    /// compaction step is in flight, and vice versa.
     compacting_reads: usize,
-    /// Earliest time at which another read-triggered compaction may start.
+    /// Earliest time at which the next compaction of a range that a guest read found fragmented may start.
     compact_reads_next: Time,
     /// Number of guest requests in the current second and in the previous one.
     guest: (u64, u64),
@@ -352,14 +355,16 @@ impl BackgroundScheduler {
         is_quiet && self.guest.0 + self.guest.1 <= COMPACT_GUEST_REQUESTS_MAX
     }
 
-    /// Records the result of [`Store::wants_regions_cleared`](crate::store::Store::wants_regions_cleared).
+    /// Records whether the store needs data moved to create large free extents. `written` is the result of
+    /// [`Store::wants_regions_cleared`](crate::store::Store::wants_regions_cleared): the total number of blocks written
+    /// if it does, and `None` otherwise.
     pub(super) fn note_clearing_wanted(&mut self, written: Option<u64>) {
         self.written = written;
     }
 
-    /// Starts a step of clearing regions if one is allowed now, and returns whether it did. Clearing does not wait for
-    /// guests to become idle, which may never happen. While they are busy it moves one block per block written, which
-    /// is just enough to keep up.
+    /// Starts a step of region clearing (moving data to create large free extents) if one is allowed now, and returns
+    /// whether it did. Clearing does not wait for guests to become idle, which may never happen. While they are busy it
+    /// moves one block per block written, which is just enough to keep up.
     fn begin_clearing(&mut self, now: Time, is_quiet: bool) -> bool {
         let Some(written) = self.written.filter(|_| self.clearing.is_due(now)) else {
             return false;

@@ -1,4 +1,6 @@
-//! Handles the control requests that bypass the data queues: hello, seal, join, confirm and release.
+//! Handles the control requests that bypass the data queues: `Hello` (open a session), `Seal` (fence off older writers
+//! of a volume), `Join` (create or update a replica), `Confirm` (check that a writer is still current) and `Release`
+//! (detach).
 
 use cairn_proto::ids::{ClientId, Correlation, GroupId, Version, VolumeId};
 use cairn_proto::message::{
@@ -175,8 +177,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.set_share(self.now, volume, share);
     }
 
-    /// Rejects with `Fenced` the volume's queued requests from generations lower than `holder`'s. They have not been
-    /// accepted yet, so none of their effects may become visible.
+    /// Rejects with `Fenced` the volume's queued requests from writers with a lower generation than `holder`, the new
+    /// writer. They have not reached the store yet, and must never be executed.
     fn refuse_waiting(&mut self, holder: Holder) {
         if self.config.planted.is(Planted::GenerationIgnored) {
             return;
@@ -195,9 +197,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Rejects the queued requests that the holder sent on connections older than that of `seal`. The holder has
-    /// abandoned those connections and resends on the new one. If the old requests stayed queued, a congested old
-    /// connection would block the new one.
+    /// Rejects the queued requests that a client sent on older connections, now that it has reconnected and sent the
+    /// request `seal` on a new one. The client has abandoned those connections and resends on the new one. If the old
+    /// requests stayed queued, a congested old connection would block the new one.
     fn reject_abandoned(&mut self, seal: &Request) {
         let connections = &self.connections;
         let is_given_up = |request: Request| {
@@ -278,8 +280,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.respond(request, Message::Joined(joined));
     }
 
-    /// Records the stable watermark of a replica, unless a higher one is known. A watermark from a generation later
-    /// than any seen here is ignored, because it would stop later holders from comparing the members.
+    /// Records the group's stable watermark (the write version up to which all in-sync replicas have every write),
+    /// unless a higher one is known. A watermark from a generation later than any seen here is ignored: later writers
+    /// compare replicas only above the watermark, so they would miss differences.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
         if self.stable_watermarks.get(&group).is_none_or(|known| stable > *known)
             && stable.generation() <= self.rules.seen(group.volume)
@@ -298,9 +301,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.respond(request, message);
     }
 
-    /// Handles `Release`, by which a holder gives up its read grant. A fenced holder may release too, which ends the
-    /// newer holder's wait. A read-only client may not, because: 1. A reader releases. 2. The device forgets the
-    /// holder's read grant. 3. Another host takes over the volume and writes. 4. The holder still reads the old data.
+    /// Handles `Release`, by which a volume's writer (the holder) gives up its read grant, a lease that a new writer
+    /// must otherwise wait out. A fenced holder may release too, which ends that wait. A read-only client may not,
+    /// because: 1. A reader releases. 2. The device forgets the holder's read grant. 3. Another host takes over the
+    /// volume and writes. 4. The holder still reads the old data.
     pub(super) fn release(&mut self, request: &Request, release: &Release) {
         let holder = release.holder;
         let connection = self

@@ -16,7 +16,8 @@ use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// Returns the scheduling cost of a `Collect` request in blocks: roughly the number of index pages that it reads.
+/// Returns the scheduling cost, in blocks, of a `Collect` request, which lists the block versions between `from` and
+/// `to`. The cost is roughly the number of index pages that it reads.
 pub(super) fn collect_cost(from: Cursor, to: Cursor) -> u32 {
     match from.chunk == to.chunk {
         true => (to.block.saturating_sub(from.block) / PAGE_ENTRIES + 1).min(PAGES_PER_CHUNK),
@@ -70,8 +71,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Enqueues verified data that was fetched from another device. Authorization is rechecked, because a higher
-    /// generation may have been sealed during the fetch.
+    /// Enqueues the write of verified data that was fetched from another device. Authorization is rechecked, because a
+    /// newer writer may have fenced off the requesting client during the fetch.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
         match self.authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
@@ -198,8 +199,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 
-    /// Checks that the request may write `range` of `layer`. The store separately checks that the block versions belong
-    /// to the view.
+    /// Checks that the request may write the blocks `range` of `layer` (the volume's head or one of its snapshots). The
+    /// store separately checks that the blocks' write versions belong to that head or snapshot.
     pub(super) fn authorize_change(
         &self,
         request: &Request,

@@ -19,7 +19,8 @@ use cairn_proto::time::Time;
 use super::api::PeerId;
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore, Request};
 
-/// State of all fetches: the connections to source devices, and the reads waiting or in flight on them.
+/// State of all fetches (copies of blocks that this device reads directly from other devices): the connections to the
+/// source devices, and the reads waiting or in flight on them.
 #[derive(Default)]
 pub(super) struct Fetches {
     peers: BTreeMap<PeerId, Peer>,
@@ -33,12 +34,13 @@ pub(super) struct Fetches {
     fetched: u64,
 }
 
-/// Identifies a connection to a source device. Holders never share one, because its hello carries one holder's
-/// capability.
+/// Identifies a connection over which this device copies blocks from a source device. Different clients never share
+/// one, because the connection is authorized with one client's capability (signed access token).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct SourceKey {
     device: DeviceId,
-    /// Commit sequence that the source recovered at startup, which identifies the run of its process.
+    /// Last commit number that the source device recovered when it was opened, as known to the requesting client. Every
+    /// opening adds a commit, so a different number shows that the source has restarted and may have lost writes.
     recovered: CommitSeq,
     holder: Holder,
 }
@@ -52,11 +54,11 @@ enum PeerState {
     Connected,
 }
 
-/// A connection to a source device, with the fetches that use it.
+/// A connection to another device from which blocks are copied, with the `Fetch` requests that use it.
 struct Peer {
     key: SourceKey,
     stage: PeerState,
-    /// Fetches whose read has not been sent yet.
+    /// `Fetch` requests for which the read has not yet been sent to the source device.
     waiting: VecDeque<PendingFetch>,
     /// Reads in flight, by correlation id.
     sent: BTreeMap<Correlation, InFlightRead>,
@@ -64,7 +66,7 @@ struct Peer {
     idle_since: Time,
 }
 
-/// A holder's `Fetch` request that is waiting for its data.
+/// A client's `Fetch` request (to copy blocks from another device) that is waiting for the data from that device.
 struct PendingFetch {
     request: Request,
     fetch: Fetch,
@@ -74,7 +76,7 @@ struct PendingFetch {
 
 /// A read in flight to a source device.
 struct InFlightRead {
-    /// The fetch that the read is for, or `None` if it was cancelled.
+    /// The client's `Fetch` request that this read from another device serves, or `None` if that request was cancelled.
     pending: Option<PendingFetch>,
     bytes: u64,
     deadline: Time,
@@ -85,8 +87,9 @@ impl Peer {
         self.waiting.is_empty() && self.sent.is_empty()
     }
 
-    /// Returns the connection's earliest deadline. This runs in every event loop iteration, so it checks only the
-    /// oldest fetches, which is enough because all have the same timeout.
+    /// Returns the earliest time at which this connection to a source device, or one of its fetches, times out. `idle`
+    /// is the idle timeout. This runs in every event loop iteration, so it checks only the oldest fetches, which is
+    /// enough because all have the same timeout.
     fn next_deadline(&self, idle: std::time::Duration) -> Time {
         let waiting = self.waiting.front().map(|pending| pending.deadline);
         let sent = self.sent.values().next().map(|sent| sent.deadline);
@@ -209,8 +212,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.send_peer_reads();
     }
 
-    /// Returns the number of fetches, and of source connections, used by the peer key of `conn`. One key may use at
-    /// most half of each limit.
+    /// Returns the number of pending `Fetch` requests, and of connections to source devices, that belong to the client
+    /// on `conn` (identified by its TLS key). One client may use at most half of each limit.
     fn fetches_of_key(&self, conn: ConnId) -> (usize, usize) {
         let key_of = |conn| Some(self.connections.get(&conn)?.remote?.key);
         let Some(key) = key_of(conn) else { return (0, 0) };
@@ -250,8 +253,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(id)
     }
 
-    /// Sends the hello on a newly established connection to a source device. It names both devices and carries the
-    /// holder's capability.
+    /// Sends the `Hello` message on a newly established connection to a source device. It names both devices and
+    /// carries the capability (signed access token) of the client that requested the fetch.
     pub(super) fn peer_connected(&mut self, id: PeerId) {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
@@ -479,8 +482,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.fetches.take(|request, _| request.conn == conn);
     }
 
-    /// Cancels the fetches for `volume` from connections other than `conn`, on which a seal has just arrived. They
-    /// belong to a fenced holder, or to a connection that the holder has abandoned.
+    /// Cancels the pending `Fetch` requests for `volume` from all connections but `conn`, on which the volume's writer
+    /// has just sent a `Seal` request. They belong to an older writer that is now fenced off, or to a connection that
+    /// the writer has abandoned.
     pub(super) fn cancel_fetches(&mut self, volume: VolumeId, conn: ConnId) {
         if self.config.planted.is(Planted::FetchIgnoresGeneration) {
             return;
@@ -491,7 +495,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.refuse_cancelled(taken);
     }
 
-    /// Cancels all fetches for `group`, because a new join makes them obsolete.
+    /// Cancels all pending `Fetch` requests for `group` when a `Join` request for it arrives. After a join the client
+    /// compares this replica with the others again, and an earlier fetch must not change it after that comparison.
     pub(super) fn cancel_group_fetches(&mut self, group: GroupId) {
         let taken = self.fetches.take(|_, fetch| fetch.holder.group(fetch.group) == group);
         self.refuse_cancelled(taken);

@@ -1,7 +1,9 @@
-//! Restricts what a holder may write to snapshots (rule T3).
+//! Restricts what a volume's writer (its holder) may write to snapshots, so that a compromised client cannot alter them
+//! (rule T3).
 //!
-//! Data for a committed view (a snapshot) may come only from other members of the group. Once the replica is synced
-//! through the view's cut, the view is *frozen*: the only change allowed is the repair of damaged blocks.
+//! Data for a committed snapshot may come only from other members of the group. Once the replica has every write up to
+//! the snapshot's cut (the last write version that it includes), the snapshot is *frozen* there: the only change
+//! allowed is the repair of damaged blocks.
 
 use cairn_proto::block::{ApplyMode, BlockState};
 use cairn_proto::ids::{GroupId, Layer, Version, VolumeId};
@@ -14,8 +16,9 @@ use super::{DeviceHost, ReplicaStore, Request};
 use crate::store::StoreRequest;
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns the cut version of the newest frozen snapshot in the replica of `group`, or zero if there is none. A
-    /// snapshot is frozen once the replica is synced through its cut.
+    /// Returns the cut (the last write version included) of the newest snapshot that is frozen in the replica of
+    /// `group`, or zero if there is none. A snapshot is frozen, and takes no new content, once the replica has every
+    /// write up to its cut.
     pub fn frozen_cut(&self, group: GroupId) -> Version {
         let held = self.store.table(group.volume).unwrap_or_default();
         held.table.cut_up_to(self.store.synced_through(group))
@@ -31,8 +34,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .unwrap_or_default()
     }
 
-    /// Rejects data from the holder itself if `layer` is a committed snapshot. Every legitimate write below the
-    /// snapshot's cut completed before the commit.
+    /// Rejects block data sent by the client itself if `layer` is a committed snapshot. Every legitimate write that
+    /// belongs to a snapshot completed before the snapshot was committed.
     pub(super) fn check_layer_writable(&self, volume: VolumeId, layer: Layer) -> Result<(), Failed> {
         match self.committed_cut(volume, layer) {
             None => Ok(()),
@@ -42,8 +45,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Validates a copy whose data the holder sent itself. It may target a committed snapshot only to flatten a clone,
-    /// since only the holder can read the clone's origin.
+    /// Validates a `Copy` request, whose data the client sent itself. It may target a committed snapshot only to
+    /// flatten a clone (copy in the blocks of the snapshot it was cloned from), since only the client can read that
+    /// source.
     pub(super) fn check_copy(&self, request: &Request, copy: &Copy) -> Result<(), Failed> {
         copy.blocks
             .iter()
@@ -55,8 +59,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_layer_writable(copy.holder.volume, copy.layer)
     }
 
-    /// Decides how a `CopyHole` request is applied. In a snapshot of a clone that is not being flattened, the hole must
-    /// not hide the origin's data.
+    /// Returns the block state and mode with which to apply a `CopyHole` request, which copies a range without data.
+    /// The request becomes a no-op if it would alter a clone's committed snapshot by hiding data that the clone still
+    /// reads from its origin (the snapshot it was cloned from).
     pub(super) fn hole_apply_mode(&self, request: &Request, copy: &CopyHole) -> (BlockState, ApplyMode) {
         let hides_origin = copy.state.version == Version::OF_ORIGIN
             && self.origin_use(request) == OriginUse::Reads
@@ -68,7 +73,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks that a fetch into a committed snapshot reads from an in-sync member.
+    /// Checks that a `Fetch` request that copies blocks into a committed snapshot names an in-sync replica as its
+    /// source, so that a compromised client cannot supply forged data.
     pub(super) fn check_source(&self, fetch: &Fetch) -> Result<(), Failed> {
         let group = fetch.holder.group(fetch.group);
         let from = fetch.from.device();
@@ -85,8 +91,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         ))
     }
 
-    /// Whether to accept the holder's claim that the replica is synced through `mark`. The claim may only raise the
-    /// current mark, and only on an in-sync member; a joining member determines its own.
+    /// Whether to accept the client's claim that the replica of `group` has every write up to version `mark`. The claim
+    /// is accepted only if it raises the stored version and the replica is in sync. A replica that is still being
+    /// filled verifies this itself, by comparing digests.
     pub(super) fn accepts_mark(&self, group: GroupId, mark: Version) -> bool {
         mark > self.store.synced_through(group)
             && self
@@ -95,8 +102,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .is_some_and(|held| held.role == ReplicaRole::InSync as u8)
     }
 
-    /// Restricts a copy into a frozen snapshot as it is dequeued, so that it cannot change the snapshot's content.
-    /// Rejecting it would be wrong, because a holder often copies more than a member lacks.
+    /// Restricts `work`, if it is a copy into a snapshot that this replica already has completely, so that it cannot
+    /// change the snapshot's content but can still repair damaged blocks. Rejecting the copy would be wrong, because a
+    /// client often copies more than a replica lacks.
     pub(super) fn guard_frozen(&self, work: &mut StoreRequest) {
         let is_frozen = |group: GroupId, layer| {
             self.committed_cut(group.volume, layer)
@@ -127,8 +135,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
 /// Parameters that turn a `CopyHole` into a no-op: an absent block is never newer than the stored one.
 const NO_CHANGE: (BlockState, ApplyMode) = (BlockState::ABSENT, ApplyMode::IfNewer);
 
-/// Rejects a block version from a generation later than the holder's. Such a version would fence every later holder
-/// (rule 5), and would fit no later snapshot cut.
+/// Rejects a copied block whose write version is from a later generation than that of `holder`, the sending client.
+/// Later writers would take such a version as a sign that they have been superseded, and stop (rule 5). It would also
+/// lie beyond the version range of any later snapshot.
 pub(super) fn check_version(holder: Holder, block: &BlockState) -> Result<(), Failed> {
     if block.version.generation() <= holder.generation {
         return Ok(());

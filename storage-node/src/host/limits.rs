@@ -9,16 +9,18 @@ use cairn_proto::limits::{
 
 use crate::store::limits::{COMPACT_READS_MAX, MOVE_RUNS_MAX, REQUEST_BLOCKS_MAX, SCRUB_MAP_PAGES_MAX};
 
-/// Configurable limits and timeouts of a `DeviceHost`. Tests can set them very low.
+/// Configurable limits and timeouts of a `DeviceHost`, the state machine that serves one device's requests. Tests can
+/// set them very low.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HostLimits {
     /// Maximum number of client connections.
     pub connections: usize,
-    /// Maximum number of connections that have not presented a capability.
+    /// Maximum number of connections that have not presented a capability (a signed access token) for any volume.
     pub unauthenticated_peers: usize,
-    /// Maximum number of connections from one IP address that have not presented a capability.
+    /// Maximum number of connections from one IP address that have not presented a capability (a signed access token)
+    /// for any volume.
     pub unauthenticated_peers_per_origin: usize,
-    /// Maximum number of volumes that one connection may have sealed.
+    /// Maximum number of volumes that a client may have attached (with `Seal` requests) over one connection.
     pub volumes_per_connection: usize,
     /// Maximum number of requests in flight per connection, announced in the hello. Excess requests are rejected, and
     /// more than this many rejections in a row close the connection.
@@ -32,9 +34,11 @@ pub struct HostLimits {
     pub store_bytes: u64,
     /// Type of the disk, which determines the scheduling cost of a request. Detected by the driver.
     pub medium: Medium,
-    /// Maximum number of fetches waiting for data from other devices.
+    /// Maximum number of `Fetch` requests (copies of blocks directly from another device) that may be waiting for their
+    /// data.
     pub fetches: usize,
-    /// Maximum number of fetch reads in flight per source device and holder.
+    /// Maximum number of reads in flight on one connection over which this device copies blocks from another device.
+    /// There is one such connection for each source device and volume attachment.
     pub fetches_per_peer: usize,
     /// Maximum bytes requested from other devices at a time. One fetch may exceed the limit.
     pub fetch_bytes: u64,
@@ -42,15 +46,17 @@ pub struct HostLimits {
     pub fetch_peers: usize,
     /// Timeout for connecting to another device and receiving its hello.
     pub fetch_connect_timeout: Duration,
-    /// Timeout for a fetch to receive its data from the source device.
+    /// Timeout for a `Fetch` request (a copy of blocks directly from another device) to receive its data from that
+    /// device.
     pub fetch_timeout: Duration,
     /// Idle time after which a connection to another device is closed.
     pub fetch_idle: Duration,
     /// Timeout for a new connection to send its hello.
     pub hello_timeout: Duration,
-    /// Idle time after which a connection that has sealed no volume is closed.
+    /// Idle time after which a connection is closed, unless its client has a volume attached over it.
     pub idle_timeout: Duration,
-    /// Duration of a read grant, the lease under which a holder reads (`T` in rule 8).
+    /// Duration of a read grant: a lease during which the volume's writer may read without confirming that it is still
+    /// the writer. A new writer must wait for it to expire (`T` in rule 8).
     pub read_grant: Duration,
 }
 
@@ -82,19 +88,20 @@ impl Default for HostLimits {
 
 /// Interval at which holders are notified of damaged blocks, until the blocks are repaired.
 pub const DAMAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of attachments listed in a device's status. It equals the maximum number of volumes, because an
-/// omitted holder would be considered dead.
+/// Maximum number of attached volumes listed in a device's status. It equals the cluster's maximum number of volumes,
+/// because the metadata service would consider the client of an omitted volume dead.
 pub const HELD_MAX: usize = cairn_api::limits::VOLUMES_MAX;
 /// Maximum number of volumes with damaged blocks listed in a device's status.
 pub const DAMAGED_VOLUMES_MAX: usize = cairn_api::limits::DAMAGED_VOLUMES_MAX;
 
 /// Maximum number of connections per peer key.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
-/// Number of connections that a peer key may keep when the device is at its connection limit. This is more than an
-/// export process needs.
+/// Number of connections that one client (identified by its TLS key) may keep when the device is at its total
+/// connection limit. This is more than a process that exports volumes to VMs needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;
 
-/// Size of each of the caches of verified capabilities and verified device cards.
+/// Number of entries in each of two caches of verified signatures: one for capabilities (access tokens for volumes),
+/// and one for device cards (other devices' addresses and keys).
 pub const VERIFIED_MAX: usize = 64;
 
 /// Time for which a replica's digest computation is kept after the metadata leader last requested it.
@@ -122,8 +129,9 @@ impl Medium {
         base + u64::from(blocks.min(FRAME_BLOCKS_MAX))
     }
 
-    /// Returns the total cost of concurrent requests at which a healthy disk may take twice as long as for one small
-    /// request.
+    /// Returns the amount of concurrent work, in the units of `cost` (blocks plus an overhead per request), under which
+    /// a healthy disk's latency may be twice that of a single small request. Used to judge whether a device is slow or
+    /// just busy.
     pub(super) fn doubling_cost(self) -> u64 {
         match self {
             Medium::Flash => 32,
@@ -131,7 +139,8 @@ impl Medium {
         }
     }
 
-    /// Returns the minimum queue depth, in requests.
+    /// Returns the lowest value, in requests, to which the scheduler normally reduces the adaptive queue depth limit
+    /// for this type of disk.
     pub(super) fn depth_min(self) -> usize {
         match self {
             Medium::Flash => 32,
@@ -139,7 +148,8 @@ impl Medium {
         }
     }
 
-    /// Returns the total cost of outstanding requests from which a guest counts as *loud* (a heavy user of the device).
+    /// Returns the total cost (blocks plus an overhead per request) of outstanding requests from which a guest counts
+    /// as a heavy user of the device, and is subject to the queue depth limit.
     pub(super) fn heavy_cost(self) -> u64 {
         self.cost(1) * self.depth_min() as u64 / 2
     }
@@ -154,12 +164,14 @@ pub const GUEST_SHARE: u64 = 16;
 pub const REPAIR_SHARE: u64 = 4;
 /// Scheduling weight of scrub and compaction on a saturated device.
 pub const SCRUB_SHARE: u64 = 1;
-/// Maximum time for which a volume can catch up after getting less than its floor (guaranteed IOPS).
+/// Maximum period of unused guaranteed IOPS that a volume can make up for later, after being served below its
+/// guaranteed rate.
 pub const FLOOR_CREDIT: Duration = Duration::from_millis(100);
-/// Factor by which round-robin turns are shortened while any volume has a configured floor or weight. A guest's queue
-/// would run empty during a long turn.
+/// Factor by which the scheduler's round-robin turns between volumes are shortened while any volume has guaranteed IOPS
+/// or a weight configured. With long turns, a guest's queue would run empty before it had used its share.
 pub const WEIGHT_SCALE: u64 = 100;
-/// Minimum queue depth while a guest is below its floor (guaranteed IOPS). It limits only the bytes in flight, so that
+/// Lowest value of the adaptive queue depth limit while some guest gets less than its guaranteed IOPS. Only the limit
+/// on bytes in flight (`DEPTH_BYTES_PER_REQUEST` per unit of depth) falls this low, not the number of requests, so that
 /// small writes still share commits.
 pub const DEPTH_FOR_FLOORS: usize = 4;
 /// Time for which repair copies stay throttled after responses to busy guests, to leave the device free for their next
@@ -167,24 +179,28 @@ pub const DEPTH_FOR_FLOORS: usize = 4;
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
 /// Time for which a guest counts as active after its last request.
 pub const GUEST_KEPT: Duration = Duration::from_secs(1);
-/// While guests are active, the block listings for replica comparisons pause for this multiple of the time they have
-/// run.
+/// Ratio of pause to work for the block listings that clients use to compare replicas. While guests are active, each
+/// round of listings is followed by a pause of this many times its duration.
 pub const LIST_PAUSE_FACTOR: u32 = 3;
-/// Maximum pause between rounds of block listings. It is far below the holder's timeout for a listing.
+/// Maximum pause between rounds of the block listings that clients use to compare replicas. It is far below the
+/// client's timeout for a listing.
 pub const LIST_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Interval between adjustments of the queue depth limit.
 pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of requests by which the queue depth limit grows per interval.
+/// Number of requests by which the adaptive queue depth limit grows in each `DEPTH_INTERVAL` in which guest latency is
+/// acceptable.
 pub const DEPTH_STEP: usize = 8;
 /// Bytes in flight allowed per unit of queue depth.
 pub const DEPTH_BYTES_PER_REQUEST: u64 = 32 << 10;
-/// Service time up to which the queue depth limit is never reduced.
+/// Latency of guest requests in the store (90th percentile) that always counts as good. The adaptive queue depth limit
+/// is reduced for latency only above this value.
 pub const SERVICE_TIME_GOOD: Duration = Duration::from_micros(500);
 /// Maximum number of service time samples kept per kind of request and interval.
 pub const SERVICE_SAMPLES_MAX: usize = 512;
-/// Time for which the lowest observed service time is remembered as the baseline.
+/// Time for which the lowest observed request latency is kept as the baseline against which the adaptive queue depth
+/// limit judges current latency.
 pub const BASELINE_KEPT: Duration = Duration::from_secs(60);
-/// Maximum capacity, in requests, of an empty queue whose allocation is kept for reuse.
+/// Maximum capacity, in requests, of an emptied scheduler queue whose allocation is kept for reuse.
 pub const SPARE_REQUESTS_MAX: usize = 256;
 
 /// Default maximum scrub rate in bytes per second. Enough for 128 TiB in a week.
@@ -201,7 +217,8 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const COMPACTION_RATE_DEFAULT: u64 = 8 << 20;
 /// Number of blocks requested per scrub step. The store may check up to 255 more.
 pub const SCRUB_STEP_BLOCKS: u32 = 256;
-/// Minimum number of blocks charged for a step of scrub or compaction, because a step also reads index pages.
+/// Minimum number of blocks that a scrub or compaction step counts as against its rate limit, because even a step that
+/// handles no data reads index pages.
 pub const STEP_BLOCKS_MIN: u64 = 16;
 /// Number of blocks (256 MiB) after which the scrub's position is saved on the device.
 pub const SCRUB_SAVE_BLOCKS: u64 = 64 << 10;
@@ -209,8 +226,8 @@ pub const SCRUB_SAVE_BLOCKS: u64 = 64 << 10;
 pub const SCRUB_START_DELAY: Duration = Duration::from_secs(3600);
 /// Pause of compaction after a round that moved nothing, or when the device has no free space.
 pub const COMPACT_PAUSE: Duration = Duration::from_secs(600);
-/// Maximum credit, in blocks, for clearing regions while guests are busy. Each block written earns the right to move
-/// one block.
+/// Maximum number of blocks that region clearing (moving data to create large free extents) may save up as credit while
+/// guests are busy. Each block written earns the right to move one block.
 pub const CLEAR_CREDIT_BLOCKS: u64 = 16 << 10;
 /// Number of guest requests in the last one to two seconds above which compaction does not run.
 pub const COMPACT_GUEST_REQUESTS_MAX: u64 = 100;
@@ -218,14 +235,15 @@ pub const COMPACT_GUEST_REQUESTS_MAX: u64 = 100;
 pub const COMPACT_READ_BLOCKS_MIN: u32 = 32;
 /// A read counts as fragmented if its extents average fewer than this many blocks.
 pub const COMPACT_READ_PIECE_BLOCKS: u32 = 8;
-/// Number of 1 MiB ranges remembered as having been found fragmented once. Each takes 4 bytes, and together they cover
-/// 64 GiB.
+/// Number of 1 MiB ranges that a device remembers as having been found fragmented by one read; a second such read
+/// triggers compaction. Each entry takes 4 bytes, and together they cover 64 GiB.
 pub const FOUND_ONCE_SLOTS: usize = 1 << 16;
 /// Pause of read-triggered compaction after an attempt that lacked free space or failed.
 pub const COMPACT_READ_PAUSE: Duration = Duration::from_secs(1);
 /// Delay before a failed background step is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Maximum length of each of the host's lists of damaged blocks and of damaged metadata.
+/// Maximum number of entries in each of a device's two in-memory lists of damage found: damaged blocks and damaged
+/// metadata.
 pub const DAMAGE_MAX: usize = 1024;
 
 /// Default limit on the bytes in flight in the store.

@@ -23,15 +23,18 @@ pub(super) struct Load {
     since: Time,
     /// The store's memory statistics at the time of the last sample.
     memory: MemoryStatus,
-    /// The service times of reads and writes.
+    /// Latencies of reads (index 0) and writes (index 1) in the store, excluding time spent queued.
     service: [Latencies; 2],
     queue_us: u64,
-    /// Sum, over the sampled reads and writes, of the cost of the work in flight in the store when each completed.
+    /// Sum, over all sampled reads and writes, of the work that was in flight in the store when each completed, in
+    /// scheduling cost units (blocks plus an overhead per request). Used to compute the mean concurrency.
     concurrent_cost: u64,
-    /// Total request cost per traffic class. `guests` has the same per volume.
+    /// Total scheduling cost (estimated device time, in blocks) of the completed requests of each traffic class: guest,
+    /// repair and scrub. `guests` splits the guest cost by volume.
     classes: [u64; 3],
     guests: Map<VolumeId, u64>,
-    /// Sum over all requests of their cost times their total latency in microseconds.
+    /// Sum over all completed requests of scheduling cost (estimated device time, in blocks) times latency in
+    /// microseconds. Divided by the sample's duration, it gives the mean amount of outstanding work.
     cost_us: u64,
 }
 
@@ -43,7 +46,8 @@ impl Load {
         }
     }
 
-    /// Records a request that the store has completed. `work` is the cost of the requests in flight in the store.
+    /// Records a request that the store has completed. `work` is the total scheduling cost (estimated device time, in
+    /// blocks) of the requests in flight in the store.
     #[inline]
     pub(super) fn record_completion(
         &mut self,

@@ -70,8 +70,8 @@ struct Request {
     /// The attachment (volume and generation) under which the request is made. For a snapshot reader the generation is
     /// `Generation::NONE`.
     holder: Holder,
-    /// Target of the read, if the request comes from a reader that does not hold the volume (a snapshot reader or a
-    /// probe).
+    /// The snapshot or head to read, if the request comes from a client that reads the volume without being its holder
+    /// (its exclusive writer).
     read_target: Option<readers::ReadTarget>,
     /// Size of the request's data payload in bytes.
     bytes: u64,
@@ -81,7 +81,7 @@ struct Request {
 
 /// A store request that is waiting in the scheduler's queues.
 struct QueuedRequest {
-    /// The client request to respond to, or `None` for the host's own work.
+    /// The client request to respond to, or `None` for work that the device started itself, such as a scrub step.
     request: Option<Request>,
     task: Task,
     work: StoreRequest,
@@ -124,7 +124,7 @@ enum Task {
 /// A request in flight in the store.
 #[derive(Clone, Copy, Debug)]
 struct InFlightRequest {
-    /// The client request to respond to, or `None` for the host's own work.
+    /// The client request to respond to, or `None` for work that the device started itself, such as a scrub step.
     request: Option<Request>,
     task: Task,
     /// Time at which the request was submitted to the store.
@@ -179,19 +179,22 @@ pub struct DeviceHost<S = Store> {
     background: BackgroundScheduler,
     fragmented: FragmentedRanges,
     policy: Policy,
-    /// Highest stable watermark that a holder has reported for each group.
+    /// For each group, the highest stable watermark that the volume's writer has reported: the write version up to
+    /// which all in-sync replicas have every write.
     stable_watermarks: BTreeMap<GroupId, Version>,
     actions: VecDeque<HostAction>,
     next_ticket: u64,
     next_sweep: Time,
-    /// Time at which holders are next notified of damaged blocks.
+    /// Time at which the clients that have volumes attached are next notified of those volumes' damaged blocks on this
+    /// device.
     next_damage: Time,
     now: Time,
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Creates the host for a store that has just been opened. `now` must not be earlier than the device's start,
-    /// because read grants issued before the restart are assumed to begin at `now`.
+    /// Creates the request handler for a store that has just been opened. `now` must not be earlier than the device's
+    /// start, because read leases granted to clients before the restart are not stored, and are assumed to begin at
+    /// `now`.
     pub fn new(now: Time, config: HostConfig, store: S) -> DeviceHost<S> {
         let mut rules = ReplicaRules::new(now, config.limits.read_grant, store.seals());
         rules.plant(config.planted);
@@ -303,7 +306,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Returns the peer of a connection, or `None` until its hello has been accepted.
+    /// Returns the client information from the `Hello` message of the connection `conn`, or `None` until that message
+    /// has been accepted.
     pub fn peer(&self, conn: ConnId) -> Option<Peer> {
         self.connections.get(&conn)?.peer
     }
@@ -365,8 +369,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.background.damaged_metadata()
     }
 
-    /// Returns the device's replicas sorted by group, plus a placeholder entry for each volume that has a seal but no
-    /// replica here.
+    /// Returns the device's replicas sorted by group, plus a placeholder entry for each volume of which the device
+    /// stores only a seal (the writer's generation, kept for fencing) and no replica.
     pub fn inventory(&self) -> Vec<HeldReplica> {
         let mut held = self.store.replicas();
         let volumes: BTreeSet<VolumeId> = held.iter().map(|held| held.group.volume).collect();
@@ -428,7 +432,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Makes space for a new connection from `origin`. If a connection limit is reached, closes the longest-idle
-    /// connection that has presented no capability, so that idle connections cannot lock a guest out of its volume.
+    /// connection that has presented no capability (a signed access token for a volume), so that idle connections
+    /// cannot lock a guest out of its volume.
     fn evict_for_connection(&mut self, origin: Option<IpAddr>) {
         let limits = &self.config.limits;
         let unauthenticated_peers = self
@@ -587,8 +592,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends the response to a request, with a read grant if its holder is entitled to one. Does nothing if the
-    /// connection is closed.
+    /// Sends the response to a request. If the client is still the volume's current writer, the response may carry a
+    /// read grant, a short lease to read without confirming that status. Does nothing if the connection is closed.
     fn respond(&mut self, request: &Request, message: Message) {
         let Some(connection) = self.connections.get_mut(&request.conn) else {
             return;
@@ -701,7 +706,8 @@ impl Task {
         matches!(self, Task::Walk(group, _) if group.volume == volume)
     }
 
-    /// Whether the task modifies the volume, so that the seal of a higher generation must wait for it to complete.
+    /// Whether this store request modifies the volume. If so, a newer writer's `Seal` request, which fences off older
+    /// writers, is not answered until this request completes.
     fn changes_the_volume(self) -> bool {
         match self {
             Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy { .. } => true,

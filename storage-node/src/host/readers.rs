@@ -1,5 +1,5 @@
-//! Serves readers that do not hold the volume: readers of snapshots, and probes, which read the head. Unlike holders,
-//! they send no table of views.
+//! Serves clients that read a volume without being its writer (holder): readers of snapshots, and probes, which read
+//! the current content. Unlike the writer, they do not send the device the volume's table of snapshots.
 
 use cairn_proto::capability::Capability;
 use cairn_proto::ids::{GroupId, GroupIndex, Layer, Version, VolumeId};
@@ -13,7 +13,7 @@ use super::views::table_mismatch;
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Request, Task};
 use crate::store::api::StoreRequest;
 
-/// The view that a reader other than the volume's holder wants to read.
+/// The state of a volume (its current content or a snapshot) that a client other than its writer wants to read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadTarget {
     /// The volume's head (its writable view) at the time the request is submitted to the store.
@@ -21,7 +21,8 @@ pub(super) enum ReadTarget {
     Snapshot(Snapshot),
 }
 
-/// One group of a snapshot, with the layer and the cut version that the reader expects.
+/// The part of a snapshot that is stored in one group, identified by the snapshot's layer number and by the cut (last
+/// write version included) that the reader expects it to have.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Snapshot {
     group: GroupIndex,
@@ -30,11 +31,11 @@ pub(super) struct Snapshot {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Reads the volume's head for an authorized probe. If `read.layer` is not [`Layer::HEAD`], it names the oldest
-    /// acceptable head. This prevents the following:
+    /// Reads the volume's head (its current content) for an authorized read-only client. If `read.layer` is not
+    /// [`Layer::HEAD`], it is the lowest layer number that the device's head may have. This prevents the following:
     ///
-    /// 1. The metadata service rolls back a volume that has no holder, so the devices do not learn of it yet.
-    /// 2. A probe reads their head, and gets data that the rollback has undone.
+    /// 1. The metadata service rolls back a volume that no client has attached, so the devices do not learn of it yet.
+    /// 2. A read-only client reads the devices' outdated head, and gets data that the rollback has undone.
     pub(super) fn read_head(&mut self, request: &Request, read: &Read) {
         let group = read.holder.group(read.group);
         if read.layer != Layer::HEAD && self.head(group.volume) < read.layer {
@@ -45,7 +46,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.enqueue_reader(request, ReadTarget::Head, read.range.count(), task, work);
     }
 
-    /// Resolves `Layer::HEAD` in a probe's read to the current head layer, as the read is dequeued.
+    /// Replaces the placeholder `Layer::HEAD` in a read-only client's read with the layer number of the volume's
+    /// current writable state. Called as the read is dequeued, because a snapshot may have changed that number while it
+    /// waited.
     pub(super) fn resolve_head(&self, queued: &mut QueuedRequest) {
         if let Task::Read {
             group,
@@ -109,13 +112,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(ReadTarget::Snapshot(snapshot))
     }
 
-    /// Checks that the replica is synced through the cut that the reader expects for the snapshot. Checking against the
-    /// device's own cut is not enough:
+    /// Checks that the replica has every write of `snapshot`, up to the cut (last write version included) that the
+    /// reader expects. Checking against the cut that the device has on record is not enough:
     ///
-    /// 1. Layer 0 is closed for a snapshot attempt. The device is synced through that cut, and is then partitioned
-    ///    away.
-    /// 2. The attempt is abandoned, `v` is written, and the next attempt closes layer 0 again.
-    /// 3. By its own table the device has the complete snapshot, and responds without `v`.
+    /// 1. A snapshot attempt closes layer 0. The device has all writes up to that cut, and is then partitioned away.
+    /// 2. The attempt is abandoned, a write `v` is made, and the next attempt closes layer 0 again, with a later cut.
+    /// 3. By its own records the device has the complete snapshot, and responds without `v`.
     pub(super) fn check_synced(&self, volume: VolumeId, snapshot: Snapshot) -> Result<(), Failed> {
         let Snapshot {
             group: index,
@@ -135,8 +137,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Err(Failed::new(FailureKind::NotWhole, message))
     }
 
-    /// Enqueues a reader's request in a queue private to its connection, under an id that no volume has. A reader that
-    /// does not read its responses therefore blocks no other client.
+    /// Enqueues a request from a snapshot reader or other read-only client. It goes into a scheduler queue private to
+    /// its connection, under an id that no volume has, so a reader that does not read its responses blocks no other
+    /// client.
     fn enqueue_reader(&mut self, request: &Request, reads: ReadTarget, cost: u32, task: Task, work: StoreRequest) {
         let key = (VolumeId(u64::MAX - request.conn.0), request.class);
         let request = Some(Request {

@@ -25,22 +25,26 @@ const _: () = assert!(revoked::PAGE_BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
 const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR_BYTES_MAX <= NOTE_BYTES_MAX);
 
-/// The cluster incarnation cards known to a device. All have a verified signature.
+/// The incarnation cards known to a device: signed statements of the cluster incarnation, which each disaster recovery
+/// of the metadata raises. All have a verified signature.
 pub(super) struct Cards {
-    /// Card of the highest known incarnation. Older incarnations are rejected as soon as it is set, even before it is
-    /// durable.
+    /// Signed statement of the highest cluster incarnation known to the device. Instructions from older incarnations
+    /// (replaced metadata servers) are rejected as soon as this is set, even before it is durable.
     highest: Option<IncarnationCard>,
-    /// Ticket of the first store request submitted after the incarnation in `highest` was learned.
+    /// Id of the first store request submitted after the device learned of the highest cluster incarnation. Requests
+    /// with lower ids were accepted under an older one, and must complete before the device reports its content for a
+    /// metadata recovery.
     highest_since: Ticket,
-    /// The card that the store is currently writing. Only one write is in flight at a time, so cards cannot be
-    /// reordered.
+    /// The incarnation card (signed statement of the cluster incarnation) that the store is currently writing. Only one
+    /// such write is in flight at a time, so an older card cannot overwrite a newer one.
     storing: Option<IncarnationCard>,
     pub(super) durable: Option<IncarnationCard>,
 }
 
 impl Cards {
-    /// Loads the stored incarnation card. A card signed by a former root is ignored, because a thief of that root could
-    /// have signed any incarnation number.
+    /// Loads the signed statement of the cluster incarnation that is stored on the device. It is ignored if it was
+    /// signed by a root key that has since been replaced, because a thief of that key could have signed any incarnation
+    /// number.
     pub(super) fn new(config: &HostConfig, store: &impl ReplicaStore) -> Cards {
         let stored = store
             .note(NoteSubject::Cluster)
@@ -65,10 +69,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .unwrap_or_default()
     }
 
-    /// Returns the device's volumes, sorted by id, for the recovering metadata servers of `incarnation` (rule 65).
+    /// Returns the device's volumes, sorted by id, from which the metadata servers of cluster incarnation `incarnation`
+    /// rebuild lost metadata (rule 65).
     ///
-    /// Returns `None` until that incarnation is durable here and the store has completed all changes accepted before
-    /// it. This ensures that no older incarnation can add to the list later.
+    /// Returns `None` until the device has durably stored that incarnation and completed all changes that it accepted
+    /// earlier. This ensures that nothing authorized by the replaced servers can change the list after it is reported.
     pub fn stored_volumes(&self, incarnation: ClusterIncarnation) -> Option<Vec<VolumeReport>> {
         let cards = &self.cards;
         let is_listed = |task: Task| {
@@ -97,15 +102,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Some(volumes.into_values().collect())
     }
 
-    /// Returns the signed pages of revoked keys stored on the device (rule M9).
+    /// Returns the signed pages of the list of revoked keys that are stored on the device. They let revocations survive
+    /// a loss of the metadata (rule M9).
     pub fn revoked_pages(&self) -> Vec<Bytes> {
         (0..revoked::PAGES_MAX)
             .filter_map(|page| Some(self.store.note(NoteSubject::Revoked(page))?.bytes))
             .collect()
     }
 
-    /// Stores the first page of `list` that differs from the stored one. Every heartbeat delivers the list again, which
-    /// stores the remaining pages and retries failures.
+    /// Writes to the device the first page of `list`, the signed list of revoked keys, that differs from the stored
+    /// copy. Every heartbeat delivers the list again, which stores the remaining pages and retries failures.
     pub(super) fn store_revoked(&mut self, list: &revoked::RevokedPages) {
         let incarnation = list.incarnation;
         let revision = list.revision;
@@ -129,7 +135,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Returns the minimal signed evidence that the volume of `group` exists.
+    /// Returns a minimal report that proves to the metadata service that the volume of `group` exists: the group's
+    /// signed configuration and the highest generation seen.
     pub(super) fn group_evidence(&self, group: GroupId) -> VolumeReport {
         VolumeReport {
             volume: group.volume,
@@ -151,8 +158,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Adopts and persists `card` if its cluster incarnation is higher, and notifies the clients (rule 60). Returns
-    /// `false` if the card's signature is invalid.
+    /// Adopts and persists `card`, a signed statement of the cluster incarnation, if that incarnation is higher than
+    /// the known one. Then notifies the clients, so that they stop trusting the replaced metadata servers (rule 60).
+    /// Returns `false` if the card's signature is invalid.
     pub(super) fn adopt_card(&mut self, card: IncarnationCard) -> bool {
         if card.incarnation() > self.incarnation() {
             if !card.is_valid(&self.config.roots, self.config.cluster) {
@@ -184,8 +192,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(None, Task::Card, None, StoreRequest::PutNote { subject, note });
     }
 
-    /// Handles the store's reply to writing an incarnation card. After a failure, the write is retried when the card is
-    /// next presented.
+    /// Handles the store's reply to writing an incarnation card (the signed statement of the cluster incarnation).
+    /// After a failure, the write is retried when the node or a client next presents the card.
     pub(super) fn card_stored(&mut self, reply: &StoreReply) {
         let stored = self.cards.storing.take();
         if matches!(reply, StoreReply::Durable { .. }) {
@@ -194,7 +202,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Handles an incarnation card sent by a client, and closes the connection if the card is forged.
+    /// Handles a signed statement of the cluster incarnation (`card`) sent by a client: adopts it if it is newer, and
+    /// closes the connection if it is forged.
     pub(super) fn handle_client_card(&mut self, conn: ConnId, card: IncarnationCard) {
         self.note_peer_incarnation(conn, card.incarnation());
         if !self.adopt_card(card) {
@@ -209,7 +218,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Sends the current incarnation card to a client that is known to have an older incarnation.
+    /// Sends the signed statement of the current cluster incarnation to the client on `conn`, if that client is known
+    /// to have an older one and so has missed a disaster recovery of the metadata.
     fn send_incarnation(&mut self, conn: ConnId) {
         let known = self.connections.get_mut(&conn).and_then(|it| it.incarnation.as_mut());
         if let (Some(known), Some(card)) = (known, &self.cards.highest)
@@ -221,7 +231,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Rejects a new generation if it was granted by metadata servers that a recovery has replaced (rule 62).
+    /// Rejects the capability (signed access token) `shown` if it would make its client the volume's new writer, but
+    /// was issued by metadata servers that a disaster recovery has since replaced (rule 62).
     pub(super) fn check_generation(&mut self, conn: ConnId, shown: &Capability) -> Result<(), Failed> {
         self.note_peer_incarnation(conn, shown.incarnation);
         if shown.generation <= self.rules.seen(shown.volume) || self.config.planted.is(Planted::OldCapabilityTaken) {
@@ -230,8 +241,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         check_incarnation("grant", shown.incarnation, self.incarnation())
     }
 
-    /// Rejects a new configuration, descriptor or table if its cluster incarnation `of` has been replaced by a recovery
-    /// (rule 61).
+    /// Rejects a new group configuration, volume descriptor or snapshot table if it was issued by metadata servers that
+    /// a disaster recovery has since replaced (rule 61). `of` is the cluster incarnation that issued it, and `what`
+    /// names it in the error message.
     pub(super) fn check_not_superseded(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
         if self.config.planted.is(Planted::OldConfigTaken) {
             return Ok(());
@@ -268,7 +280,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(order)
     }
 
-    /// Handles a `Describe` request by storing the volume's signed descriptor (rule 63).
+    /// Handles a `Describe` request by storing the volume's signed descriptor (name, size, key and settings), from
+    /// which lost metadata can be rebuilt (rule 63).
     pub(super) fn describe(&mut self, request: &Request, describe: &Describe) {
         let subject = NoteSubject::Volume(request.holder.volume);
         match self.check_descriptor(request, &describe.descriptor) {
@@ -283,8 +296,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Validates a volume descriptor, and returns the note to store. Returns `None` if the device already has this
-    /// revision or a newer one.
+    /// Validates a volume's signed descriptor (name, size, key and settings), and returns it as a `Note`, an opaque
+    /// record for the store to persist. Returns `None` if the device already has this revision or a newer one.
     fn check_descriptor(&self, request: &Request, descriptor: &Descriptor) -> Result<Option<Note>, Failed> {
         let volume = request.holder.volume;
         self.authorize(request, Access::Write)?;
@@ -310,7 +323,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 }
 
-/// Encodes a group configuration as a note for the store.
+/// Encodes a group configuration as a `Note`, an opaque record that the store persists with the replica.
 pub(super) fn config_note(config: &GroupConfig) -> Note {
     Note {
         incarnation: config.origin.incarnation,

@@ -88,7 +88,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Fails all pending seals of `volume`, because a failed device must not acknowledge a seal.
+    /// Fails all pending `Seal` requests (by which a new writer fences off older ones) for `volume`. Called when the
+    /// device has failed, because an older writer's unfinished writes may still appear after it is reopened.
     pub(super) fn refuse_seals(&mut self, volume: VolumeId, error: StoreError) {
         for holder in self.seals.holders(volume) {
             for waiting in self.seals.take(holder) {
@@ -97,8 +98,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Builds the response to a request that has become durable. An accepted write is acknowledged even if its holder
-    /// has since been fenced: it really is durable, and the newer holder, whose seal waited for it, will find it.
+    /// Builds the response to a request that has become durable. A write is acknowledged even if a newer writer has
+    /// since fenced off its client: it really is durable, and the newer writer, whose takeover waited for it, will find
+    /// it.
     fn durable_response(&mut self, working: &InFlightRequest, request: &Request, durable: Durable) -> Option<Message> {
         match working.task {
             Task::Join { group, created } => {
@@ -115,8 +117,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Builds the response to a read with `message`, unless the read became invalid while it was in the store. It fails
-    /// if its holder was fenced (rule 3), or if its snapshot was deleted or its replica recreated.
+    /// Builds the response to a read by calling `message`, unless the read became invalid while it was in the store. It
+    /// fails if a newer writer has fenced off its client (rule 3), or if its snapshot was deleted or its replica
+    /// recreated.
     fn read_response(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
         if let Some(ReadTarget::Snapshot(snapshot)) = request.read_target {
             return self

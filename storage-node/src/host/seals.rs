@@ -1,5 +1,6 @@
-//! Tracks pending `Seal` requests. A seal is answered only when it is durable, and the read grants and accepted writes
-//! of lower generations have ended.
+//! Tracks pending `Seal` requests, by which a volume's new writer (holder) fences off older ones. A seal is answered
+//! only when its generation is durable, and the read grants (leases) and accepted writes of lower generations have
+//! ended.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use cairn_proto::time::Time;
 
 use super::{ConnId, DeviceHost, ReplicaStore, Request};
 
-/// The pending `Seal` requests, by volume. Their number is bounded by the connections' in-flight limits.
+/// The `Seal` requests (by which a new writer fences off older ones) that cannot be answered yet, by volume. Their
+/// number is bounded by the connections' in-flight limits.
 #[derive(Default)]
 pub(super) struct PendingSeals {
     volumes: BTreeMap<VolumeId, VolumeSeals>,
@@ -20,9 +22,10 @@ pub(super) struct PendingSeals {
 #[derive(Default)]
 struct VolumeSeals {
     requests: Vec<Request>,
-    /// Expiry time of the older holder's read grant, for which the seals are waiting.
+    /// Time at which the previous writer's read lease expires, if the volume's pending `Seal` requests are waiting for
+    /// that.
     wake: Option<Time>,
-    /// Holders whose seal the store is currently making durable.
+    /// Writers whose generation the store is currently persisting, in order to fence off older writers.
     storing: Vec<Holder>,
 }
 
@@ -32,27 +35,29 @@ impl PendingSeals {
         self.len
     }
 
-    /// Returns the earliest expiry time of a read grant that a pending seal is waiting for.
+    /// Returns the earliest time at which a previous writer's read lease expires that is delaying a new writer's `Seal`
+    /// request.
     pub(super) fn next_wake(&self) -> Option<Time> {
         self.volumes.values().filter_map(|waiting| waiting.wake).min()
     }
 
-    /// Returns the volumes whose pending seals were waiting for a read grant that has now expired.
+    /// Returns the volumes whose pending `Seal` requests were waiting for a previous writer's read lease that has now
+    /// expired.
     pub(super) fn due(&self, now: Time) -> Vec<VolumeId> {
         let due = |waiting: &VolumeSeals| waiting.wake.is_some_and(|wake| wake <= now);
         let volumes = self.volumes.iter().filter(|(_, waiting)| due(waiting));
         volumes.map(|(volume, _)| *volume).collect()
     }
 
-    /// Adds a seal request to the pending ones.
+    /// Adds `request` to the `Seal` requests that are waiting to be answered.
     pub(super) fn wait(&mut self, request: Request) {
         let waiting = self.volumes.entry(request.holder.volume).or_default();
         waiting.requests.push(request);
         self.len += 1;
     }
 
-    /// Records that the seal of `holder` is about to be written to the store. Returns `false` if that write is already
-    /// in flight.
+    /// Records that the seal of `holder` (its generation, which fences off older writers) is about to be written to the
+    /// store. Returns `false` if that write is already in flight.
     pub(super) fn begin_storing(&mut self, holder: Holder) -> bool {
         let storing = &mut self.volumes.entry(holder.volume).or_default().storing;
         if storing.contains(&holder) {
@@ -62,7 +67,8 @@ impl PendingSeals {
         true
     }
 
-    /// Records that the store has finished writing the seal of `holder`, successfully or not.
+    /// Records that the store has finished writing the seal of `holder` (its generation, which fences off older
+    /// writers), successfully or not.
     pub(super) fn end_storing(&mut self, holder: Holder) {
         if let Some(waiting) = self.volumes.get_mut(&holder.volume) {
             waiting.storing.retain(|other| *other != holder);
@@ -118,8 +124,8 @@ impl PendingSeals {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Responds to the pending seals of `volume` that no longer need to wait: with `Sealed`, or with `Fenced` if a
-    /// higher generation was seen.
+    /// Responds to the pending `Seal` requests of `volume` that no longer need to wait: with `Sealed` if older writers
+    /// are now fenced off, or with `Fenced` if a still newer writer has appeared.
     pub(super) fn complete_ready_seals(&mut self, volume: VolumeId) {
         let mut wake = None;
         for holder in self.seals.holders(volume) {

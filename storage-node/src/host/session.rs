@@ -33,11 +33,14 @@ pub(super) struct Connection {
     pub(super) refused: u32,
     /// Whether the connection's requests are paused because responses are produced faster than they can be sent.
     pub(super) congested: bool,
-    /// Highest cluster incarnation that the client has presented, or has been sent since.
+    /// Highest cluster incarnation that this client is known to have, because it presented it or the device sent it. A
+    /// client that is behind is notified, since it has missed a disaster recovery of the metadata.
     pub(super) incarnation: Option<ClusterIncarnation>,
-    /// The latest verified capability that the connection has presented for each volume.
+    /// For each volume, the rights from the latest verified capability (signed access token) that the connection has
+    /// presented.
     proofs: BTreeMap<VolumeId, Proof>,
-    /// Bounded cache of verified snapshot capabilities. An evicted capability is verified again on its next use.
+    /// Bounded cache of the verified capabilities (signed access tokens) for reading snapshots. An evicted capability
+    /// is verified again on its next use.
     pub(super) snapshots: BTreeMap<(VolumeId, Layer), Capability>,
 }
 
@@ -52,18 +55,22 @@ pub struct Peer {
     pub version: u16,
 }
 
-/// The rights that a connection has on one volume, from a capability that it presented and the host verified.
+/// The rights that a connection has on one volume, taken from a capability (signed access token) that it presented and
+/// the device verified.
 #[derive(Clone, Copy)]
 pub(super) struct Proof {
     generation: Generation,
     pub(super) access: Access,
     /// Number of chunks, from the start of the volume, that the capability allows writing.
     pub(super) chunks: u32,
-    /// The volume's layout, once the connection has joined a group.
+    /// The volume's mapping of chunks to groups, used to check that writes go to the right group. Set once a `Join`
+    /// request on this connection has succeeded.
     pub(super) layout: Option<Layout>,
-    /// The most permissive use of a clone's origin that a signed view table has allowed on this connection.
+    /// The volume's dependence on an origin (the snapshot it was cloned from): it reads from it, is copying it in, or
+    /// has none. Holds the latest of these states that a signed snapshot table has proved on this connection.
     pub(super) origin: OriginUse,
-    /// Cluster incarnation that granted the capability.
+    /// Cluster incarnation of the metadata servers that issued the client's access token for the volume. A disaster
+    /// recovery of the metadata raises the incarnation, which makes older tokens recognizable.
     pub(super) incarnation: ClusterIncarnation,
     /// Fingerprint of the key to which the capability was issued.
     key: Fingerprint,
@@ -110,8 +117,9 @@ impl Connection {
         });
     }
 
-    /// Records a verified capability. Returns `false` if the connection already has capabilities for `volumes_max`
-    /// other volumes, not counting attachments that were released or for which `over` returns true.
+    /// Records the rights from a verified `capability` (a signed access token for a volume). Returns `false` if the
+    /// connection already has capabilities for `volumes_max` other volumes, not counting attachments that were released
+    /// or that `over` reports as superseded.
     pub(super) fn add_proof(
         &mut self,
         capability: &Capability,
@@ -158,13 +166,15 @@ impl Connection {
         self.peer.is_some_and(|peer| peer.purpose == Purpose::Guest)
     }
 
-    /// Whether the connection has never presented a capability for a volume's head.
+    /// Whether the connection has never presented a capability (signed access token) for a volume's current content.
+    /// Capabilities for snapshots do not count.
     pub(super) fn has_no_capability(&self) -> bool {
         self.proofs.is_empty()
     }
 
-    /// Whether the connection has presented no capability and has no request in flight. A request in flight may be a
-    /// seal, which can take a while.
+    /// Whether the connection has presented no capability (signed access token) and has no request in flight, so that
+    /// it may be evicted for a new one. A request in flight protects it, because that may be a `Seal` (a volume
+    /// attachment), which can take a while.
     pub(super) fn is_unauthenticated_peer(&self) -> bool {
         self.has_no_capability() && self.snapshots.is_empty() && self.requests == 0
     }

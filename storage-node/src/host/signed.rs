@@ -1,5 +1,5 @@
-//! Verifies group configurations and view tables. A device obeys only those that the cluster's root key has signed
-//! (rules T1 and T2).
+//! Verifies the group configurations and view tables (a volume's list of head and snapshots) that clients send. A
+//! device obeys only those that the cluster's root key has signed (rules T1 and T2).
 
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::layout::Layout;
@@ -16,8 +16,9 @@ use super::{DeviceHost, ReplicaStore, Request};
 use crate::store::{NoteSubject, StoreError};
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Checks that a volume's first seal on this device carries a signed configuration that includes the device. The
-    /// device stores nothing for a volume that was not placed on it.
+    /// Checks that the first `Seal` request (a writer's attachment) for a volume on this device carries a signed group
+    /// configuration that includes the device. This ensures that the device stores nothing for a volume that was not
+    /// placed on it.
     pub(super) fn check_is_member(&self, holder: Holder, seal: &Seal) -> Result<(), Failed> {
         match seal.named_in.as_deref() {
             _ if self.rules.seen(holder.volume) != Generation::NONE => Ok(()),
@@ -57,8 +58,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         )))
     }
 
-    /// Checks that `chunk` belongs to `group`. Uses the layout that the connection learned by joining, or else the
-    /// stored one.
+    /// Checks that `chunk` belongs to `group`. Uses the volume's mapping of chunks to groups that is cached for the
+    /// connection in `proof`, or else the one stored with the replica.
     pub(super) fn check_chunk(&self, proof: &Proof, group: GroupId, chunk: ChunkIndex) -> Result<(), Failed> {
         match proof.layout.or_else(|| self.stored_layout(group)) {
             Some(layout) if layout.group_of(chunk) != group.index => Err(unauthorized(format!(
@@ -71,8 +72,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Verifies the signature and revision of a holder's view table. No signature is needed if the device already has
-    /// that table from this holder, with or without its uncommitted snapshot attempt.
+    /// Verifies the signature and revision of the view table (the volume's list of head and snapshots) that a writer
+    /// has sent. No signature is needed if the device already has that table from this writer, with or without a
+    /// snapshot that is not yet committed.
     pub(super) fn verify_table(&mut self, request: &Request, views: &Views) -> Result<(), Failed> {
         let Views {
             holder, table, proof, ..
@@ -109,10 +111,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         Ok(())
     }
 
-    /// Rejects a view table that would make a replica lose its snapshots. The metadata service signs whatever cut a
-    /// holder names, so without this check:
-    /// 1. A holder writes `v`, and names a cut below `v`.
-    /// 2. No member's index pages fit that table, so their stores discard the replicas.
+    /// Rejects a view table (the volume's list of head and snapshots) that would make a replica lose its snapshots. The
+    /// metadata service signs whatever cut (last write version in a snapshot) the writer names, so without this check:
+    /// 1. A writer writes version `v`, and names a cut below `v` for a new snapshot.
+    /// 2. Every replica's index contradicts that table, so their stores discard the replicas.
     ///
     /// Such a table is legitimate only after a recovery of the metadata, which may bring back a deleted snapshot.
     pub(super) fn check_fit(&self, views: &Views) -> Result<(), Failed> {

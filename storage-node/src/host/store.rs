@@ -40,7 +40,8 @@ pub trait ReplicaStore {
     fn poll_action(&mut self) -> Option<StoreAction>;
     /// Returns the time at which `handle_timeout` must next be called, if a timer is pending.
     fn poll_timeout(&self) -> Option<Time>;
-    /// Returns the durably sealed generation of each volume.
+    /// Returns each volume's durably stored seal: the generation of its newest writer, below which requests are
+    /// rejected.
     fn seals(&self) -> Vec<(VolumeId, Generation)>;
     /// Returns the role and epoch of the replica of `group`, or `None` if the device has no such replica.
     fn membership(&self, group: GroupId) -> Option<Membership>;
@@ -48,21 +49,23 @@ pub trait ReplicaStore {
     fn replicas(&self) -> Vec<HeldReplica>;
     /// Returns the note (a small durable metadata record) stored for `subject`.
     fn note(&self, subject: NoteSubject) -> Option<Note>;
-    /// Returns the durable view table of `volume`. See [`Store::table`].
+    /// Returns the durably stored view table of `volume`, which lists its head and snapshots. See [`Store::table`].
     fn table(&self, volume: VolumeId) -> Option<StampedTable>;
-    /// Returns the version through which the replica of `group` is synced. See [`Store::synced_through`].
+    /// Returns the version up to which the replica of `group` is known to have every write. See
+    /// [`Store::synced_through`].
     fn synced_through(&self, group: GroupId) -> Version;
-    /// Returns the volume's replicas that the store would discard because their index pages do not fit the given view
-    /// table. See [`Store::inconsistent_groups`].
+    /// Returns the volume's replicas that the store would discard if it adopted the given view table (list of head and
+    /// snapshots), because the write versions in their index contradict it. See [`Store::inconsistent_groups`].
     fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
         Vec::new()
     }
 
-    /// Whether a replica of `volume` may still have index pages of deleted views. See [`Store::has_dead_pages`].
+    /// Whether a replica of `volume` may still have index pages of deleted snapshots, which background work has yet to
+    /// remove. See [`Store::has_dead_pages`].
     fn has_leftover_pages(&self, volume: VolumeId) -> bool;
     /// Returns the last commit covered by a durable checkpoint. See [`Store::checkpointed`].
     fn checkpointed(&self) -> CommitSeq;
-    /// Returns the block counts of each view in the replica of `group`. See [`Store::usage`].
+    /// Returns the data block counts of the head and of each snapshot in the replica of `group`. See [`Store::usage`].
     fn usage(&self, group: GroupId) -> Vec<ViewUsage>;
     /// Returns the commit sequence number that was recovered when the store was opened.
     fn recovered(&self) -> CommitSeq;
@@ -89,7 +92,8 @@ pub trait ReplicaStore {
     /// Records a group's stable watermark: all members have every version up to it, so later listings need only newer
     /// versions.
     fn note_stable(&mut self, _now: Time, _group: GroupId, _stable: Version) {}
-    /// Returns the stable watermarks that were recorded with `note_stable` and persisted across a restart.
+    /// Returns each group's stable watermark (the write version up to which all in-sync replicas have every write), as
+    /// recorded with `note_stable` and persisted across a restart.
     fn stable_watermarks(&self) -> impl Iterator<Item = (GroupId, Version)> {
         std::iter::empty()
     }
@@ -97,8 +101,8 @@ pub trait ReplicaStore {
     fn memory(&self) -> MemoryStatus {
         MemoryStatus::default()
     }
-    /// Returns the total blocks written if the store needs long free runs, or else `None`. See
-    /// [`Store::wants_regions_cleared`].
+    /// Returns `None` unless the store is short of large free extents and needs data moved to create some. Then returns
+    /// the total number of blocks written, which paces that work. See [`Store::wants_regions_cleared`].
     fn wants_regions_cleared(&self) -> Option<u64> {
         None
     }

@@ -24,28 +24,33 @@ use crate::store::api::{StoreRequest, ViewUsage};
 /// Data block counts for each view (head or snapshot) of each replica.
 pub type Usage = BTreeMap<GroupId, Vec<ViewUsage>>;
 
-/// The view tables that have been received but are not yet durable.
+/// The view tables (a volume's list of head and snapshots) that have been received but are not yet durable, and the
+/// requests that wait for them.
 #[derive(Default)]
 pub(super) struct PendingTables {
     barriers: BTreeMap<VolumeId, Barrier>,
-    /// Stamp of each volume's pending view table. The stamp stays if the table could not be stored, so that its
-    /// holder's requests are rejected. Otherwise:
+    /// Identifier (writer generation and table number) of each volume's pending view table, its list of head and
+    /// snapshots. The entry stays if the table could not be stored, so that the writer's later requests are rejected.
+    /// Otherwise:
     ///
-    /// 1. A table merges layers 0 and 1 into one view, and the store rejects it.
+    /// 1. A table merges layers 0 and 1 (the writes of two snapshot intervals) into one view, and the store rejects it.
     /// 2. A read of view 0 follows. Under the old table, it misses what was written in layer 1.
     awaited: BTreeMap<VolumeId, TableStamp>,
 }
 
 struct Barrier {
-    /// The new table and its request. `None` once it has been submitted to the store, or its connection has closed.
+    /// The volume's new view table (list of head and snapshots), and the request that carried it. `None` once it has
+    /// been submitted to the store, or its connection has closed.
     views: Option<(Request, Views)>,
     holds_readers: bool,
-    /// Requests that arrived after the new table and wait for it. Bounded by the connections' in-flight limits.
+    /// Requests that arrived after the volume's new view table (list of head and snapshots), and wait until it is
+    /// stored. Bounded by the connections' in-flight limits.
     parked: Vec<(Request, Message)>,
 }
 
 impl PendingTables {
-    /// Returns the number of requests waiting at table barriers.
+    /// Returns the number of requests that are held back while new view tables (a volume's list of head and snapshots)
+    /// are being stored, including the requests that carry those tables.
     pub(super) fn len(&self) -> usize {
         self.barriers
             .values()
@@ -53,23 +58,23 @@ impl PendingTables {
             .sum()
     }
 
-    /// Whether a new view table is pending for any volume.
+    /// Whether any volume has a new view table (list of head and snapshots) that is not yet stored.
     pub(super) fn are_changing(&self) -> bool {
         !self.barriers.is_empty()
     }
 
-    /// Whether a new view table is pending for `volume`.
+    /// Whether `volume` has a new view table (list of head and snapshots) that is not yet stored.
     pub(super) fn is_changing(&self, volume: VolumeId) -> bool {
         self.barriers.contains_key(&volume)
     }
 
-    /// Whether a pending view table currently blocks all requests of `volume`, including those of readers, from
-    /// entering the store.
+    /// Whether all requests of `volume`, including those of read-only clients, are currently kept out of the store so
+    /// that its new view table (list of head and snapshots) can be applied.
     pub(super) fn holds_readers(&self, volume: VolumeId) -> bool {
         self.barriers.get(&volume).is_some_and(|barrier| barrier.holds_readers)
     }
 
-    /// Removes and returns the waiting requests that satisfy `matches`.
+    /// Removes and returns those requests waiting for a change of a volume's snapshot table that satisfy `matches`.
     pub(super) fn take(&mut self, matches: impl Fn(Request) -> bool) -> Vec<Request> {
         let mut taken = Vec::new();
         for barrier in self.barriers.values_mut() {
@@ -87,13 +92,14 @@ impl PendingTables {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Returns the data block counts of each view of each replica on the device.
+    /// Returns the data block counts of the head and of each snapshot, for each replica on the device.
     pub fn usage(&self) -> Usage {
         let groups = self.store.replicas().into_iter().map(|held| held.group);
         groups.map(|group| (group, self.store.usage(group))).collect()
     }
 
-    /// Handles a request immediately, or parks it if it must wait for a pending view table of its volume.
+    /// Handles a request immediately, or holds it back until its volume's new view table (list of head and snapshots)
+    /// has been stored, if there is one.
     pub(super) fn dispatch_in_order(&mut self, request: &Request, message: Message) {
         let volume = request.holder.volume;
         let must_wait = self.tables.barriers.contains_key(&volume)
@@ -107,8 +113,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Checks that the device is using the latest view table of `holder` and, if `number` is given, that the table has
-    /// that number.
+    /// Checks that the device is using the latest view table (the volume's list of head and snapshots) that the writer
+    /// `holder` has sent. If `number` is given, the table must also have that sequence number.
     pub(super) fn check_table(&self, holder: Holder, number: Option<TableNumber>) -> Result<(), Failed> {
         let Holder { volume, generation } = holder;
         let held = self.store.table(volume).map(|held| held.stamp);
@@ -160,7 +166,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Rejects a new table revision that comes from metadata servers which a recovery has replaced (rule 61).
+    /// Rejects a new revision of a volume's view table (its list of head and snapshots) if it comes from metadata
+    /// servers that a disaster recovery has since replaced (rule 61).
     fn check_revision(&self, request: &Request, views: &Views) -> Result<(), Failed> {
         let held = self.store.table(views.holder.volume).map(|held| held.table.revision());
         if views.table.revision() <= held.unwrap_or_default() {
@@ -225,7 +232,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         assert!(before.is_none(), "a table of volume {volume} has overtaken another");
     }
 
-    /// Advances each volume's table barrier as far as possible.
+    /// Makes as much progress as possible with each volume's pending change of view table (its list of head and
+    /// snapshots).
     pub(super) fn advance_barriers(&mut self) {
         if self.tables.barriers.is_empty() {
             return;
@@ -235,7 +243,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Advances the table barrier of `volume` by one step, and returns whether it made progress.
+    /// Takes the next step in changing the view table (list of head and snapshots) of `volume`: once earlier requests
+    /// have completed, submits the table; once it is stored, releases the requests held back behind it. Returns whether
+    /// it made progress.
     fn advance_barrier(&mut self, volume: VolumeId) -> bool {
         let Some(barrier) = self.tables.barriers.get_mut(&volume) else {
             return false;
@@ -299,7 +309,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.submit(Some(*request), Task::Views(stamp), None, work);
     }
 
-    /// Clears the pending state of a view table that has become durable, and builds the `Viewed` response.
+    /// Records that a volume's new view table (list of head and snapshots), identified by `stamp`, has become durable,
+    /// and builds the `Viewed` response that acknowledges it.
     pub(super) fn finish_table_change(&mut self, holder: Holder, stamp: TableStamp) -> Message {
         if self.tables.awaited.get(&holder.volume) == Some(&stamp) {
             self.tables.awaited.remove(&holder.volume);

@@ -1,5 +1,6 @@
-//! Answers the metadata leader's queries about snapshots, without relying on the holder (rules T2 and T3): up to which
-//! cut a replica is frozen, and the digest of its index. A *walk* is the index scan that computes such a digest.
+//! Answers the metadata leader's queries about snapshots, so that it need not trust the volume's writer (rules T2 and
+//! T3): the newest snapshot that a replica has completely, and the digest of its index. A *walk* is the index scan that
+//! computes such a digest.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +20,20 @@ use crate::store::{StoreError, StoreReply, StoreRequest};
 #[derive(Default)]
 pub(super) struct Walks {
     open: BTreeMap<(GroupId, DigestRange), WalkState>,
-    /// Time at which a walk found each replica's index damaged. The leader must not wait for the digest of such a
-    /// replica.
+    /// For each replica whose index was found damaged while its digest was being computed, the time of that finding.
+    /// The metadata leader must not wait for the digest of such a replica.
     damaged: BTreeMap<GroupId, Time>,
 }
 
 struct WalkState {
     requested_at: Time,
-    /// Layers of the views that the walk covers. The walk restarts if they are merged.
+    /// Layer numbers of the snapshots that this digest computation covers. The computation restarts if the list
+    /// changes, as when a snapshot is deleted.
     views: Vec<Layer>,
     digest: ListDigest,
     stage: WalkStage,
-    /// Whether the walk is invalid, because a listing failed or the covered views changed. It restarts after its store
-    /// request has completed.
+    /// Whether this digest computation must be discarded, because reading the index failed or the snapshots that it
+    /// covers changed. It restarts after its store request has completed.
     is_invalid: bool,
 }
 
@@ -39,13 +41,14 @@ struct WalkState {
 enum WalkStage {
     Listing,
     Listed,
-    /// The digest matched, and the store is durably marking the replica as synced through the cut.
+    /// The replica's digest matched the one that the metadata leader expects, and the store is durably recording that
+    /// the replica has every write up to the version that the digest covers.
     Marking,
 }
 
 impl Walks {
-    /// Returns the highest cut through which a walk has found the replica of `group` synced, while that mark is still
-    /// being written to the store.
+    /// Returns the highest write version up to which a digest comparison has shown the replica of `group` to be
+    /// complete, among the results that are still being written to the store. Zero if there is none.
     pub(super) fn marking(&self, group: GroupId) -> Version {
         let marking = self
             .open
@@ -54,7 +57,8 @@ impl Walks {
         marking.map(|((_, walk), _)| walk.cut).max().unwrap_or_default()
     }
 
-    /// Invalidates the walks whose data the store request `work` changes, so that no stale digest is reported.
+    /// Invalidates the replica digests, finished or in progress, that cover data which the store request `work`
+    /// changes, so that no stale digest is reported.
     pub(super) fn note(&mut self, work: &StoreRequest) {
         let (group, layer) = match work {
             StoreRequest::Copy { group, layer, .. } | StoreRequest::CopyHole { group, layer, .. } => {
@@ -73,8 +77,9 @@ impl Walks {
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
-    /// Responds to the metadata leader's queries about frozen views and replica digests. A digest that is not ready yet
-    /// is omitted, and its computation is started.
+    /// Responds to the metadata leader's `queries` about replicas. Each response names the newest snapshot that the
+    /// replica has completely and, if requested, a digest of its block versions. A digest that is not ready yet is
+    /// omitted, and its computation is started.
     pub fn marks(&mut self, now: Time, queries: &[Mark]) -> Vec<Mark> {
         self.now = now;
         self.walks
@@ -100,8 +105,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         queries.iter().map(respond).collect()
     }
 
-    /// Returns the digest of `range` if it is complete. Otherwise starts the index scan, if possible, and returns
-    /// `None`.
+    /// Returns the digest of the block versions that the replica of `group` has in the version range `walk`, if it has
+    /// been computed. Otherwise starts the index scan that computes it, if possible, and returns `None`.
     fn poll_walk(&mut self, group: GroupId, walk: DigestRange) -> Option<ListDigest> {
         let table = self
             .store
@@ -183,7 +188,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Handles the store's reply for a walk: either one page of the listing, or the completed write of the mark.
+    /// Handles the store's reply during the computation of a replica's digest. The reply is either one page of the
+    /// replica's block versions, or the confirmation that the replica is durably recorded as complete up to the
+    /// digest's last version.
     pub(super) fn handle_walk_reply(&mut self, group: GroupId, walk: DigestRange, reply: StoreReply) {
         if matches!(reply, StoreReply::Failed(StoreError::IndexDamaged)) {
             self.walks.damaged.insert(group, self.now);

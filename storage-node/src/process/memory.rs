@@ -1,8 +1,8 @@
 //! Determines the node's memory budget, and divides it among the devices.
 //!
-//! Each device gets a fixed-size list of recent changes. The rest is for index caches. A quarter of that is divided
-//! evenly, and the remainder in proportion to each device's requests in the last minute, as far as the device can use
-//! it.
+//! Each device gets a fixed-size list of its recent writes, which speeds up comparing replicas. The rest is for index
+//! caches. A quarter of that is divided evenly, and the remainder in proportion to each device's requests in the last
+//! minute, as far as the device can use it.
 
 use std::path::Path;
 
@@ -18,7 +18,8 @@ pub const DEVICE_MEMORY_MIN: ByteSize = ByteSize(16 << 20);
 /// Divisor for the default memory budget: a node takes a quarter of the machine's memory, because guests may run on the
 /// same machine.
 const HOST_PARTS: u64 = 4;
-/// Divisor that limits a device's list of recent changes to a quarter of its even share of memory.
+/// Divisor that limits a device's in-memory list of recent writes (used to compare replicas quickly) to a quarter of
+/// the memory that the device gets under an even split.
 const RECENT_PARTS: u64 = 4;
 /// Decay divisor of the load counters: each heartbeat reduces a device's request counts by 1/64.
 const LOAD_PARTS: u64 = 64;

@@ -101,8 +101,8 @@ pub(super) async fn prepare_each(
     })
 }
 
-/// Opens the devices at the configuration indexes `places` in a running node, and sends them to `late_sender`. An unusable
-/// device is retried.
+/// Opens the devices at the configuration indexes `places` in a running node, and sends each opened device to `found`.
+/// An unusable device is retried.
 pub(super) fn open_now(config: &NodeConfig, places: &[usize], found: &mpsc::Sender<Device>) {
     let mut attempts = Attempts::new();
     for &index in places {
@@ -125,7 +125,8 @@ fn affects_one_device(error: &NodeError) -> bool {
     }
 }
 
-/// Waits for the remaining `attempts`. Sends each opened device to `late_sender`, and schedules a retry for each failure.
+/// Waits for the remaining `attempts` to open devices. Sends each opened device to `found`, and schedules a retry for
+/// each failure.
 async fn wait_for(config: NodeConfig, mut attempts: Attempts, found: mpsc::Sender<Device>) {
     while let Some(ended) = attempts.join_next().await {
         match ended.expect("a device is opened, or there is an error") {
@@ -179,8 +180,8 @@ async fn wait_for_other_disk(path: &std::path::Path) {
     }
 }
 
-/// Retries opening a device until it succeeds or the receiver of `late_sender` is dropped. The first attempt is made after
-/// the delay `rest`.
+/// Retries opening a device until it succeeds, and sends it to `found`. Stops if the receiver of `found` is dropped.
+/// The first attempt is made after the delay `rest`.
 async fn retry_open(
     config: NodeConfig,
     index: usize,

@@ -42,8 +42,8 @@ pub enum StoreRequest {
         volume: VolumeId,
         generation: Generation,
     },
-    /// Removes the seal (highest generation seen), note and view table of a deleted volume, provided that this device
-    /// has no replica of it.
+    /// Removes what the store keeps about a deleted volume: its seal (highest generation seen), its note (an opaque
+    /// metadata blob) and its table of snapshots. Applies only if this device has no replica of the volume.
     RemoveSeal { volume: VolumeId },
     /// Creates the replica of a group if it does not exist, and sets its role. Writes never create a replica
     /// implicitly.
@@ -53,7 +53,9 @@ pub enum StoreRequest {
         role: u8,
         /// Epoch of the group configuration that assigns the role. A request with an older epoch has no effect.
         epoch: Epoch,
-        /// The encoded group configuration, stored as the group's note. Its incarnation is compared before the epoch.
+        /// The encoded group configuration, which the store keeps as the group's note (an opaque metadata blob). To
+        /// decide whether the request is newer than the stored state, the cluster incarnation in the note is compared
+        /// first, and `epoch` second.
         config: Note,
     },
     /// Stores a note (an opaque metadata blob) about the cluster or a sealed volume, unless a newer note is already
@@ -67,22 +69,26 @@ pub enum StoreRequest {
         /// Epoch of the last group configuration that may have included this replica.
         epoch: Epoch,
     },
-    /// Replaces a volume's view table, regardless of the stamps of the old and new tables. The space of deleted views
-    /// is reclaimed in the background. The caller must order this request relative to other requests for the volume. A
-    /// replica that is inconsistent with the new table is marked as lost, unless the table has a lower revision, in
-    /// which case the request is refused.
+    /// Replaces a volume's view table, which describes its snapshots and its writable head, without checking which of
+    /// the two tables is newer. The space of deleted snapshots is reclaimed in the background. The caller must order
+    /// this request relative to other requests for the volume.
+    ///
+    /// If the stored index of a replica does not fit the snapshot history in the new table, its blocks can no longer be
+    /// attributed to snapshots, so the replica is marked as lost. If in that case the new table has a lower revision
+    /// than the stored one, the request is refused instead.
     SetViews {
         /// Volume that the table belongs to. It need not have a replica on this device.
         volume: VolumeId,
         table: StampedTable,
-        /// For each listed group, the version through which its replica is now synced. Groups without a replica on this
-        /// device are ignored.
+        /// For each listed group, the version up to which its replica now has every write. Groups without a replica on
+        /// this device are ignored.
         synced_through: Vec<(GroupIndex, Version)>,
         /// Whether to start a checkpoint of everything durable so far. The response does not wait for the checkpoint.
         wants_checkpoint: bool,
     },
-    /// Raises the version of a chunk's absent blocks to at least `version`, so that older tombstones need not be stored
-    /// individually. Has no effect if the volume has a view table.
+    /// Raises the version of a chunk's absent blocks to at least `version`, so that the tombstones of older discards
+    /// need not be stored individually. Has no effect if the volume has a view table (a table of snapshots), because
+    /// then each discard must keep its own version.
     RaiseFloor {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
@@ -95,22 +101,22 @@ pub enum StoreRequest {
     Write {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// View to write to.
+        /// Id of the view (the volume's writable head, or a snapshot) to write to.
         layer: Layer,
         /// Blocks to write: up to 256 for data, up to an entire chunk for zeroes and discards.
         range: BlockRange,
         /// Version assigned to every block of the range.
         version: Version,
         content: WriteContent,
-        /// Whether this write undoes a refused write by restoring the previous content. Such a write may use the space
-        /// reserved for overwrites.
+        /// Whether this write restores the previous content of the blocks, to undo an earlier write that was refused.
+        /// Such a write may use the space reserved for overwrites.
         is_undo: bool,
     },
     /// Writes blocks copied from another replica, each with its own version.
     Copy {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// View to write to.
+        /// Id of the view (the volume's writable head, or a snapshot) to write to.
         layer: Layer,
         /// Blocks to write, at most 256.
         range: BlockRange,
@@ -126,7 +132,7 @@ pub enum StoreRequest {
     CopyHole {
         /// Target group. Its replica must exist on this device.
         group: GroupId,
-        /// View to write to.
+        /// Id of the view (the volume's writable head, or a snapshot) to write to.
         layer: Layer,
         /// Blocks to write, up to an entire chunk.
         range: BlockRange,
@@ -138,10 +144,11 @@ pub enum StoreRequest {
     /// Reads a range of at most 256 blocks.
     Read {
         group: GroupId,
-        /// View to read from.
+        /// Id of the view (the volume's writable head, or a snapshot) to read from.
         layer: Layer,
         range: BlockRange,
-        /// Whether to report blocks inherited from ancestor views as never written (rule V13).
+        /// If `true`, returns only blocks that were written in the requested view itself. Blocks that it inherits from
+        /// older snapshots are reported as never written (rule V13).
         born_only: bool,
     },
     /// Lists the blocks of a group's replica and their versions between two cursors, ordered by (chunk, layer, block).
@@ -153,10 +160,11 @@ pub enum StoreRequest {
         to: Cursor,
         /// Only blocks with a higher version are listed.
         above: Version,
-        /// Maximum number of runs in the response.
+        /// Maximum number of entries in the response. Each entry (a `Run`) describes a range of consecutive blocks.
         runs_max: usize,
-        /// If `true`, lists each block under the view in which it was written, plus all damaged blocks. If `false`,
-        /// lists every block visible in the view `from.layer`.
+        /// If `true`, lists each block once, under the view (snapshot or writable head) in which it was written, plus
+        /// all damaged blocks. If `false`, lists every block visible in the view `from.layer`, including those
+        /// inherited from older snapshots.
         born_only: bool,
     },
     /// Runs one step of the scrub. A pass verifies the superblocks, checkpoints and free-space map first, then each
@@ -170,23 +178,24 @@ pub enum StoreRequest {
         blocks_max: u32,
     },
     /// Runs one step of compaction: defragments the data of at most one index page (256 blocks), the first fragmented
-    /// one found. Only one such request may be in flight. If free space has no long runs, the requests between two
-    /// scans of the device create some.
+    /// one found. Only one such request may be in flight. If free space is itself too fragmented to receive the data,
+    /// the requests between two scans of the device move other data to create large free extents.
     Compact {
         /// Start position: [`ScrubCursor::START`], or the `next` cursor of the previous response, which may also be
         /// `START`.
         from: ScrubCursor,
     },
-    /// Runs one step of creating long runs of free blocks, while [they are
-    /// wanted](super::Store::wants_regions_cleared). Moves at most the blocks of one index page. Has the same response
-    /// as [`StoreRequest::Compact`], and cannot run concurrently with it.
+    /// Runs one step of defragmenting free space: moves data out of mostly empty regions of the device to create large
+    /// free extents, for as long as [the store needs more](super::Store::wants_regions_cleared). Moves at most the
+    /// blocks of one index page. Has the same response as [`StoreRequest::Compact`], and cannot run concurrently with
+    /// it.
     ClearRegions,
-    /// Defragments data that a read has found scattered, reusing the content returned by that read, provided that long
-    /// free runs are available. Blocks overwritten since the read are not moved. Has the same response as
+    /// Defragments data that a read has found scattered, reusing the content returned by that read, provided that large
+    /// free extents are available. Blocks overwritten since the read are not moved. Has the same response as
     /// [`StoreRequest::Compact`]. At most `COMPACT_READS_MAX` may be in flight.
     CompactRead {
         group: GroupId,
-        /// View that was read.
+        /// Id of the view (the volume's writable head, or a snapshot) that was read.
         layer: Layer,
         /// Range that was read.
         range: BlockRange,
@@ -215,14 +224,15 @@ impl StoreRequest {
     }
 }
 
-/// Number of data blocks that one view occupies in one replica.
+/// Number of data blocks that one view (a snapshot or the writable head of a volume) occupies in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ViewUsage {
     pub view: Layer,
-    /// Number of blocks written in this view, as opposed to inherited. The sum over all views is the replica's total
-    /// data.
+    /// Number of blocks written in this view (snapshot or writable head), as opposed to inherited from older snapshots.
+    /// The sum over all views is the replica's total data.
     pub new: u64,
-    /// Number of the `new` blocks that deleting this view would free. Zero if the view has several children (rule V4).
+    /// Number of data blocks that deleting this snapshot would free; a subset of the `new` blocks. Zero if several
+    /// views descend directly from it, because the snapshot is then only hidden, not removed (rule V4).
     pub exclusive: u64,
 }
 
@@ -251,7 +261,7 @@ pub enum StoreReply {
     },
     /// Response to `StoreRequest::Collect`.
     Collected {
-        /// The listed runs of blocks, in order and without checksums.
+        /// The listed ranges of consecutive blocks with their versions, in order and without checksums.
         runs: Vec<Run>,
         /// Cursor for the next request, or `None` at the end of the group. Each request does a bounded amount of work,
         /// so more may follow even if `runs` is short or empty.
@@ -259,17 +269,19 @@ pub enum StoreReply {
     },
     /// Response to `Compact`, `ClearRegions` and `CompactRead`.
     Compacted {
-        /// Number of index pages examined.
+        /// Number of windows examined. A window is the 256 blocks that one index page describes.
         windows: u32,
         /// Number of blocks moved.
         moved: u32,
-        /// Number of extents that the page's data occupied before the move.
+        /// Number of contiguous device extents that the moved data occupied before the move.
         extents_before: u32,
-        /// Number of extents that the page's data occupies after the move, assuming no concurrent overwrite.
+        /// Number of contiguous device extents that the moved data occupies after the move, assuming no concurrent
+        /// overwrite.
         extents_after: u32,
         /// Whether there is too little free space to move anything.
         is_full: bool,
-        /// Blocks that were found damaged and therefore not moved. A copy of the same version can now repair them.
+        /// Blocks that were found damaged and therefore not moved. The store has recorded the damage, so it now accepts
+        /// a copy of the same version from another replica as a repair.
         damaged: Vec<DamagedBlock>,
         /// Cursor for the next request, or `None` if the scan is complete and further compaction would gain nothing.
         next: Option<ScrubCursor>,
@@ -278,7 +290,8 @@ pub enum StoreReply {
     Scrubbed {
         /// Number of data blocks read and verified against their checksums.
         checked: u32,
-        /// Data blocks that were found damaged. A copy of the same version can now repair them.
+        /// Data blocks that were found damaged. The store has recorded the damage, so it now accepts a copy of the same
+        /// version from another replica as a repair.
         damaged: Vec<DamagedBlock>,
         /// Damage found in the store's own metadata.
         metadata: Vec<DamagedMetadata>,
@@ -299,7 +312,8 @@ pub enum StoreError {
     /// This device has no replica of the group.
     #[error("the device has no replica of the group")]
     NoReplica,
-    /// The volume's view table has no such view, or a version in the request belongs to another view.
+    /// The request names a view (snapshot or writable head) that this device does not know for the volume, or carries a
+    /// version outside the range of versions that belongs to that view.
     #[error("the request does not fit the device's table of views")]
     UnknownView,
     /// The device is full.

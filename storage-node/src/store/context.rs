@@ -21,7 +21,7 @@ use crate::store::space::SpaceMap;
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) identity: Identity,
-    /// Highest feature level that may be written. A durable superblock records this level.
+    /// Highest feature level of the on-disk format that the store may write. A durable superblock records this level.
     pub(crate) level: Level,
     pub(crate) limits: StoreLimits,
     /// Whether completed writes can be lost in a power failure until they are flushed.
@@ -34,8 +34,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Starts loading the index parts in `parts`. Returns `true` if there was nothing to load. Fails if loading one
-    /// of them has failed since the request was last evaluated.
+    /// Starts loading the index parts in `unknown`. Returns `true` if there was nothing to load. Fails if loading one
+    /// of them has failed since the request that needs them was last evaluated.
     pub(crate) fn load(
         &mut self,
         unknown: impl IntoIterator<Item = MissingPart>,

@@ -63,24 +63,25 @@ pub(crate) struct Engine {
     opening: OpenStage,
     /// Parts of the index that were found lost during recovery.
     lost_parts: LostParts,
-    /// Time of the latest event, if `pump` has not yet checked for new work since. Otherwise `None`.
+    /// Time of the latest request, completion or timeout, if `pump` has not yet run to start the work that it may have
+    /// made possible. Otherwise `None`.
     pump_due_at: Option<Time>,
-    /// Background eviction after the memory limit was lowered: the time of the next step, and the maximum number of
-    /// steps left.
+    /// Background eviction of index pages after the memory limit was lowered: the time of the next step, and the
+    /// maximum number of steps left.
     shrinking: Option<(Time, usize)>,
 }
 
 /// Step between log replay and serving requests that the engine is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OpenStage {
-    /// Waiting for the file system to preallocate space for the log and a checkpoint. Holds the location of the unused
-    /// checkpoint header to erase, if any.
+    /// Waiting for the file system to preallocate space for the log and a checkpoint. Holds the location of the header
+    /// of the checkpoint that recovery did not choose, if any, which is erased afterwards.
     Preallocate(Option<u64>),
     /// Waiting for the flush that makes the recovered state durable; nothing is written before it. Holds the location
-    /// of the unused checkpoint header to erase, if any.
+    /// of the header of the checkpoint that recovery did not choose, if any, which is erased afterwards.
     Flush(Option<u64>),
-    /// Loading free-space map pages until the log can allocate blocks. Holds the location of the unused checkpoint
-    /// header to erase, if any.
+    /// Loading free-space map pages until the log can allocate blocks. Holds the location of the header of the
+    /// checkpoint that recovery did not choose, if any, which is erased afterwards.
     Map(Option<u64>),
     /// Waiting for the batch that ends recovery to become durable.
     Batch,
@@ -374,7 +375,8 @@ impl Engine {
             .min()
     }
 
-    /// See [`Store::raise_level`](super::Store::raise_level).
+    /// Starts rewriting the superblocks with the feature level `level`, if that is higher than the device's. See
+    /// [`Store::raise_level`](super::Store::raise_level).
     pub(crate) fn raise_level(&mut self, now: Time, level: Level) {
         if level > self.cx.level {
             self.scrub.superblock_rewrites.raise_level(level);
@@ -382,7 +384,8 @@ impl Engine {
         }
     }
 
-    /// See [`Store::set_memory`](super::Store::set_memory).
+    /// Applies a new memory limit, and starts gradual eviction if the index exceeds it. See
+    /// [`Store::set_memory`](super::Store::set_memory).
     pub(crate) fn set_memory(&mut self, now: Time, share: MemoryShare) {
         self.cx.limits.set_memory(share);
         self.cx.index.recent_mut().set_changes_max(share.recent_changes);
@@ -401,7 +404,8 @@ impl Engine {
         }
     }
 
-    /// See [`Store::note_stable`](super::Store::note_stable).
+    /// Records that all members of `group` have every write up to version `stable`, and schedules a checkpoint to
+    /// persist that. See [`Store::note_stable`](super::Store::note_stable).
     pub(crate) fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if self.cx.index.has_replica(group) && self.cx.io.failed().is_none() {
             self.cx.index.recent_mut().set_stable(group, stable);
@@ -409,7 +413,8 @@ impl Engine {
         }
     }
 
-    /// See [`Store::prepare_to_close`](super::Store::prepare_to_close).
+    /// Requests a final checkpoint before shutdown. Returns `true` once none is outstanding, or if the store has
+    /// failed. See [`Store::prepare_to_close`](super::Store::prepare_to_close).
     pub(crate) fn prepare_to_close(&mut self, now: Time) -> bool {
         self.pump_due_at = Some(now);
         self.cx.io.failed().is_some() || self.checkpoints.request_for_stables(&self.cx)
@@ -469,8 +474,8 @@ impl Engine {
         }
     }
 
-    /// Whether the free-space map can serve a batch: free blocks are available in memory, and the backlog of map edits
-    /// is within its limit.
+    /// Whether the free-space map allows a batch to be written now: its pages in memory have enough free blocks, and
+    /// its backlog of edits that checkpoints have yet to write is within the limit.
     fn may_write(&self) -> bool {
         self.cx.space.is_available(0) && !self.cx.space.needs_backpressure(&self.cx.limits)
     }
@@ -548,7 +553,8 @@ impl Engine {
         is_full
     }
 
-    /// See [`Store::wants_regions_cleared`](super::Store::wants_regions_cleared).
+    /// Whether compaction should move data to create contiguous free space for large writes. See
+    /// [`Store::wants_regions_cleared`](super::Store::wants_regions_cleared).
     pub(crate) fn wants_regions_cleared(&self) -> bool {
         self.compaction.wants_clearing(&self.cx)
     }

@@ -41,7 +41,8 @@ impl Io {
         self.actions.pop_front()
     }
 
-    /// See [`Store::note_class`](super::Store::note_class).
+    /// Records the I/O class of the request `ticket`, so that its device reads are counted under that class. See
+    /// [`Store::note_class`](super::Store::note_class).
     pub(crate) fn note_class(&mut self, ticket: Ticket, class: Class) {
         if class != Class::Guest {
             self.background.insert(ticket.0, class);

@@ -11,8 +11,8 @@ use crate::store::index::resident::PAGE_MEMORY;
 
 /// Maximum number of data blocks in one write, copy or read.
 pub const REQUEST_BLOCKS_MAX: u32 = FRAME_BLOCKS_MAX;
-/// Maximum size of a note's content in bytes, chosen so that the note and its headers fit into one block of a
-/// checkpoint's root.
+/// Maximum size in bytes of the content of a note (an opaque metadata blob), chosen so that the note and its headers
+/// fit into one block of a checkpoint's directory.
 pub const NOTE_BYTES_MAX: usize = 3968;
 /// Number of entries in an index page, one per block.
 pub const PAGE_ENTRIES: u32 = 256;
@@ -25,7 +25,8 @@ pub const WALK_WINDOWS_MAX: usize = 64;
 pub const SCRUB_MAP_PAGES_MAX: usize = 8;
 /// Maximum number of chunks without index pages that one scrub or compaction request skips before it responds.
 pub const WALK_CHUNKS_MAX: usize = 4096;
-/// Data counts as fragmented only if it has more than one extent per this many blocks.
+/// Fragmentation threshold for compaction: data is worth moving only if its extents average fewer than this number of
+/// blocks.
 pub const MOVE_EXTENT_BLOCKS: u32 = 32;
 /// Minimum number of extents for the data of an index page to count as fragmented.
 pub const MOVE_EXTENTS_MIN: u32 = 4;
@@ -34,43 +35,49 @@ pub const MOVE_RUNS_MAX: u32 = 4;
 /// Maximum number of concurrent `CompactRead` requests. Each holds its data (up to 1 MiB) in memory until it is
 /// written.
 pub const COMPACT_READS_MAX: usize = 8;
-/// Compaction clears a region only if at least one in this many of its blocks is free. Emptying fuller regions costs
-/// more than it gains.
+/// Compaction empties a region of the device, to create contiguous free space, only if at least 1/`CLEAR_FREE_PART` of
+/// its blocks are free. Emptying fuller regions costs more than it gains.
 pub const CLEAR_FREE_PART: u32 = 16;
-/// Maximum number of regions that compaction clears in one round (1 TiB).
+/// Maximum number of device regions that compaction empties in one round to create contiguous free space (1 TiB).
 pub const CLEAR_REGIONS_MAX: u64 = 1 << 18;
-/// Backoff after clearing regions for large writes was not worthwhile: it pauses until the device's size divided by
-/// this value has been written.
+/// Backoff after emptying device regions has gained too little contiguous free space for large writes: the next attempt
+/// waits until 1/`CLEAR_REST_PART` of the device's size has been written.
 pub const CLEAR_REST_PART: u64 = 16;
-/// Maximum number of regions that one compaction request examines while selecting regions to clear.
+/// Maximum number of device regions that one compaction request examines while selecting the regions to empty.
 pub const SURVEY_REGIONS_MAX: u32 = 4096;
-/// Number of batches that a waiting compaction move may miss before it is abandoned.
+/// Number of commit batches that a compaction move, whose data is already copied, may fail to get its log records into
+/// before it is abandoned.
 pub const MOVE_BATCHES_MAX: u32 = 64;
-/// Compaction does not move blocks that may be shared by more index pages than this, because each of those pages would
-/// have to change.
+/// Compaction does not move blocks that may be shared by more index pages (of different snapshots) than this, because
+/// each of those pages would have to change.
 pub const MOVE_PAGES_MAX: usize = 8;
-/// Number of attempts to read an index page during the removal of deleted views, before the page is skipped.
+/// Number of attempts to read an index page while freeing the blocks of deleted snapshots, before the page is skipped.
 pub const REMOVE_READ_TRIES: u32 = 3;
-/// Maximum number of synced-through versions in one `Views` request: one for each group that a volume can have.
+/// Maximum number of entries in the `synced_through` list of one `SetViews` request: one for each group that a volume
+/// can have.
 pub const SYNCED_MARKS_MAX: usize = 256;
-/// Maximum number of leaves that changing one chunk dirties. Its leaf may split into three if the chunk fills most of
-/// it.
+/// Maximum number of index leaves that changing one chunk dirties. The chunk's leaf may split into three if the chunk
+/// fills most of it.
 pub(super) const LEAVES_PER_CHANGE: u32 = 3;
-/// Number of checkpoints after which all space awaiting a checkpoint has been freed. Waiting for more gains nothing.
+/// Number of checkpoints after which all blocks that only old checkpoints or the log still held have been freed. A
+/// request that lacks free space gains nothing by waiting for more.
 pub(super) const CHECKPOINTS_FOR_SPACE: u64 = 3;
-/// Maximum number of buffered changes per chunk: as many as fit into a leaf together with the chunk's page list.
+/// Maximum number of index entries of small writes that a chunk buffers before they are merged into its index pages: as
+/// many as fit into an index leaf together with the chunk's page list.
 pub const CHUNK_CHANGES_MAX: usize = 180;
-/// Maximum size in blocks of a write that goes into its chunk's change buffer. A larger write justifies updating the
-/// index page directly.
+/// Maximum size in blocks of a write whose index entries are buffered in its chunk and merged into the index page
+/// later. A larger write justifies updating the index page directly.
 pub const BUFFERED_BLOCKS_MAX: u32 = 8;
-/// Maximum number of nearly full change buffers that one batch merges.
+/// Maximum number of chunks whose nearly full buffer of small writes one commit batch merges into the index pages.
 pub(super) const MERGES_PER_BATCH_MAX: usize = 64;
-/// Maximum number of index pages that stay unpacked after a change. Starting a checkpoint has to examine each of them.
+/// Maximum number of index pages that stay decompressed in memory after a change. Bounded because starting a checkpoint
+/// has to examine each of them.
 const OPEN_PAGES_MAX: usize = 4096;
-/// Maximum factor by which the log may exceed `checkpoint_log_pages` between two checkpoints, if these are large.
+/// Maximum factor by which the log written between two checkpoints may exceed `checkpoint_log_pages`. Large checkpoints
+/// are spaced further apart to amortize their cost.
 pub(super) const LOG_STRETCH_MAX: u64 = 4;
-/// Maximum number of index pages that one `Collect` request for changes examines. That takes a few milliseconds of the
-/// device's thread.
+/// Maximum number of index pages that one `Collect` request examines when it lists the blocks above a nonzero version.
+/// That takes a few milliseconds of the device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
 /// Maximum number of index pages and leaves that one `Collect` request loads (1 MiB), before it responds with a cursor
 /// for continuing.
@@ -79,12 +86,13 @@ pub(super) const COLLECT_LOADS_MAX: usize = 256;
 pub(super) const COLLECT_PARTS_AHEAD: usize = 16;
 /// Maximum number of index pages that a `Collect` request looks ahead to find pages to prefetch.
 pub(super) const COLLECT_LOOKS_AHEAD: usize = 256;
-/// Maximum length of the queue of index pages that `Collect` requests have finished with, which are evicted first.
+/// Maximum length of the queue of index pages that block listings (`Collect` requests) have finished with. These pages
+/// are evicted before all others.
 pub(super) const COLLECT_PASSED_MAX: usize = 256;
 /// Maximum size in blocks of a segment of the list of recent changes. Sorting one takes less than a millisecond.
 pub(super) const RECENT_SEGMENT_BLOCKS_MAX: usize = 64;
-/// Maximum number of changes per chunk that a `Collect` request takes from the list of recent changes. If there are
-/// more, it reads the chunk's index pages instead.
+/// Maximum number of changes per chunk that a block listing (`Collect` request) takes from the in-memory list of recent
+/// changes. If there are more, it reads the chunk's index pages instead.
 pub(super) const RECENT_CHUNK_CHANGES_MAX: usize = 8192;
 /// Size in bytes of one entry in the list of recent changes, both in memory and on the device.
 pub const RECENT_CHANGE_BYTES: usize = crate::store::index::recent::CHANGE_BYTES;
@@ -129,7 +137,8 @@ pub const REPLAY_BATCHES_MAX: usize = 64;
 pub const MAP_PAGE_BLOCKS: u64 = BLOCK_BYTES as u64 * 8;
 /// Maximum number of pages in the free-space map.
 pub const MAP_PAGES_MAX: u64 = DEVICE_BLOCKS_MAX.div_ceil(MAP_PAGE_BLOCKS);
-/// A free-space map page is rewritten in full once it has more than one journaled edit per this many of its blocks.
+/// Threshold for rewriting a free-space map page in full instead of journaling more edits to it: the number of its
+/// edits exceeds 1/`MAP_EDITS_PART` of the number of blocks that it describes.
 pub const MAP_EDITS_PART: u64 = 32;
 /// Fixed memory cost in bytes of each free-space map page, even an unused one: its summary and its entries in tables
 /// and trees.
@@ -137,29 +146,31 @@ pub const MAP_PAGE_MEMORY: usize = 64;
 /// Bytes of free-space map memory that are not deducted from the index's memory limit, because every device needs a few
 /// map pages.
 pub const MAP_MEMORY_UNCOUNTED: usize = 2 << 20;
-/// One in this many blocks of a device stays free, so that a few free-space map pages always have enough free blocks
-/// for a checkpoint.
+/// Divisor for the fraction of a device that always stays free: one block in `MAP_SLACK_PART`. This ensures that a few
+/// free-space map pages, all that may be in memory, have enough free blocks for a checkpoint.
 pub const MAP_SLACK_PART: u64 = 2048;
 /// Maximum number of free-space map page reads in flight once the store is open.
 pub const MAP_LOADS_MAX: usize = 8;
-/// Number of free-space map pages considered when choosing one to evict, and maximum number of attempts per call to
-/// choose one to load.
+/// Number of free-space map pages considered when choosing one to evict. Also the maximum number of attempts in one
+/// round to choose a page to load.
 pub const MAP_LOOKS_MAX: usize = 16;
-/// Maximum number of free-space map pages that recovery normally reads. This many may also stay in memory, however low
-/// the index's memory limit is.
+/// Maximum number of free-space map pages that recovery normally reads. The same number of pages may stay in memory
+/// afterwards, however low the index's memory limit is.
 pub const MAP_PAGES_AT_OPENING: usize = 64;
-/// Number of free-space map journal blocks that recovery reads at a time. For a longer journal, it reads second copies
-/// only where the first is bad.
+/// Number of free-space map journal blocks that recovery reads at a time. Each block is stored twice; for a journal
+/// longer than this, recovery reads the second copies only if a first one is bad.
 pub const MAP_JOURNAL_STEP: usize = 1024;
-/// A free run counts as long if it is at least the region size divided by this value: 1 MiB by default.
+/// Divisor of the allocator's region size that gives the minimum length of a long run, a free extent suitable for large
+/// writes: 1 MiB by default.
 pub const LONG_RUN_PART: u64 = 4;
-/// A write counts as long if it is at least the region size divided by this value: 64 KiB by default.
+/// Divisor of the allocator's region size that gives the minimum size of a long write, which may use the large free
+/// extents reserved for such writes: 64 KiB by default.
 pub const LONG_WRITE_PART: u32 = 64;
-/// Long free runs are reserved for long writes only while they total at most the free space divided by this value. See
-/// also `SPARED_DEVICE_PART`.
+/// Large free extents are withheld from small writes, and kept for large ones, only while they total at most
+/// 1/`SPARED_FREE_PART` of the free space. See also `SPARED_DEVICE_PART`.
 pub const SPARED_FREE_PART: u64 = 4;
-/// Long free runs are reserved for long writes only while they total at most the device size divided by this value. See
-/// also `SPARED_FREE_PART`.
+/// Large free extents are withheld from small writes, and kept for large ones, only while they total at most
+/// 1/`SPARED_DEVICE_PART` of the device. See also `SPARED_FREE_PART`.
 pub const SPARED_DEVICE_PART: u64 = 32;
 /// Minimum size of a device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
@@ -170,7 +181,8 @@ pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
 /// Lower bound for the number of dirty index pages that triggers a checkpoint, however low the index's memory limit is.
 const DIRTY_PAGES_MIN: usize = 64;
 
-/// Default capacity of the list of recent changes, unless memory is short: 100 s at 20,000 writes per second.
+/// Default capacity, in entries, of the list of recent changes (the store's log of its latest writes), unless memory is
+/// short. Covers 100 s at 20,000 writes per second.
 pub const RECENT_CHANGES_MAX: usize = 1 << 21;
 /// Delay between two steps of background eviction after the index's memory limit was lowered.
 pub(super) const SHRINK_PAUSE: Duration = Duration::from_millis(1);
@@ -180,7 +192,7 @@ pub(super) const SHRINK_PAUSE: Duration = Duration::from_millis(1);
 pub struct MemoryShare {
     /// Memory limit of the index in bytes; see [`StoreLimits::index_memory_max`].
     pub index_bytes: usize,
-    /// Capacity of the list of recent changes; see [`StoreLimits::recent_changes_max`].
+    /// Capacity, in entries, of the in-memory list of the latest writes; see [`StoreLimits::recent_changes_max`].
     pub recent_changes: usize,
 }
 
@@ -209,7 +221,8 @@ pub struct StoreLimits {
     /// more than an eighth of the index's memory.
     pub map_pages_resident: usize,
     /// Number of log pages written since the last checkpoint that triggers the next one. If the checkpoint would write
-    /// more leaves and root blocks than this, it waits for that many log pages instead, up to four times this value.
+    /// more index leaves and directory blocks than this, it waits for one log page per such block instead, up to four
+    /// times this value.
     pub checkpoint_log_pages: u64,
     /// Number of dirty index page blocks, or dirty leaves, that triggers a checkpoint. Reduced if they would fill half
     /// of the index's memory; the other half is for changes made during the checkpoint. A higher value lets more writes
@@ -220,10 +233,11 @@ pub struct StoreLimits {
     pub leaf_bytes_max: usize,
     /// Maximum number of packed index pages that share one device block.
     pub block_pages_max: u32,
-    /// Minimum size of the index, in pages, for small writes to be buffered. A smaller index is cheap to write in full,
-    /// and its block counts stay exact.
+    /// Minimum size of the index, in pages, from which the entries of small writes are buffered and merged into their
+    /// pages later. A smaller index is cheap to write in full, and without buffering its block counts stay exact.
     pub buffer_from_pages: usize,
-    /// Maximum number of buffered changes per chunk, in `0 ..= CHUNK_CHANGES_MAX`.
+    /// Maximum number of index entries of small writes that a chunk buffers before they are merged into its index
+    /// pages, in `0 ..= CHUNK_CHANGES_MAX`.
     pub chunk_changes_max: usize,
     /// Number of checkpoint blocks that are encoded in one step, between other events.
     pub checkpoint_step_blocks: usize,
@@ -236,13 +250,13 @@ pub struct StoreLimits {
     /// Memory limit of the index in bytes, above which clean parts are evicted. Covers index pages, leaves with their
     /// buffered changes, the table of leaves, and the copies held for a checkpoint.
     pub index_memory_max: usize,
-    /// Number of index pages of dropped replicas and deleted views that one batch processes, or an eighth of this if
-    /// the batch also has requests. All layers' pages for the same blocks are processed together, even if that exceeds
-    /// the limit.
+    /// Number of index pages of dropped replicas and deleted snapshots whose space one commit batch reclaims, or an
+    /// eighth of this if the batch also has requests. The pages that all snapshots have for the same blocks are
+    /// processed together, even if that exceeds the limit.
     pub reclaim_pages_max: usize,
-    /// Number of free blocks that new data may not use, so that a full device still accepts overwrites. Repair copies,
-    /// and holes that create more index pages than they free blocks, may use half of them. Should therefore be at least
-    /// twice [`REQUEST_BLOCKS_MAX`].
+    /// Number of free blocks that new data may not use, so that a full device still accepts overwrites. Repair copies
+    /// may use half of them, and so may zeroing or discards that create more index pages than they free blocks. Should
+    /// therefore be at least twice [`REQUEST_BLOCKS_MAX`].
     pub overwrite_reserve_blocks: u64,
     /// Percentage of the capacity (excluding all reserves) that new guest data may not use. Copies between replicas may
     /// use it.
@@ -251,10 +265,12 @@ pub struct StoreLimits {
     /// [`RECENT_CHANGE_BYTES`]. A member that lags further behind than the list reaches is compared by scanning the
     /// index.
     pub recent_changes_max: usize,
-    /// Delay after which an idle device starts a checkpoint to persist a new stable watermark.
+    /// Delay after which an idle device starts a checkpoint to persist a new stable watermark (the version up to which
+    /// all members of a group have every write).
     pub stable_checkpoint_after: Duration,
-    /// A busy device waits `stable_checkpoint_after` once per this many blocks of its last checkpoint, before it
-    /// persists a new stable watermark.
+    /// Scales how long a busy device defers a checkpoint whose only purpose is to persist a new stable watermark (the
+    /// version up to which all members of a group are in sync). It waits one `stable_checkpoint_after` for every
+    /// `stable_checkpoint_blocks` blocks that its last checkpoint wrote.
     pub stable_checkpoint_blocks: u64,
     /// Idle time after which the log writes an empty batch, which proves to recovery that the last batch was durable.
     pub confirm_after: Duration,
@@ -270,9 +286,9 @@ pub struct StoreLimits {
     /// Size in blocks of each write of zeroes ahead of the allocator.
     pub zero_ahead_blocks: u32,
     /// Maximum distance of the zeroed area ahead of the used area, in units of `zero_ahead_blocks`. The log allocates
-    /// its current and next run before using them, so zeroing must reach well beyond both to benefit the log.
+    /// two extents before it uses them, so zeroing must reach well beyond both to benefit the log.
     pub zero_ahead_runs: u32,
-    /// Deliberate bug to enable in the store or its host, to check that tests detect it.
+    /// Deliberate bug to enable in the store or in the replica host above it, to check that tests detect it.
     pub planted: Planted,
 }
 

@@ -125,8 +125,8 @@ impl Store {
         io.reply(ticket, StoreReply::Failed(StoreError::Opening));
     }
 
-    /// Sets the I/O class of the next submitted request, for accounting in [`Counters::device_blocks_read_for`]. By
-    /// default a request counts as guest I/O.
+    /// Sets the I/O class (guest I/O, repair, and so on) of the request that is about to be submitted with `ticket`,
+    /// for accounting in [`Counters::device_blocks_read_for`]. By default a request counts as guest I/O.
     pub fn note_class(&mut self, ticket: Ticket, class: Class) {
         if let Inner::Running(engine) = &mut self.inner {
             engine.cx.io.note_class(ticket, class);
@@ -268,8 +268,8 @@ impl Store {
         engine.flat_map(|engine| engine.cx.index.recent().stables())
     }
 
-    /// Whether the list of recent changes covers all versions of `group` above `above`, so that listing them needs no
-    /// index scan.
+    /// Whether the list of recent changes (the store's bounded in-memory log of its latest writes) has every change to
+    /// `group` with a version higher than `above`, so that listing these changes needs no index scan.
     #[cfg(test)]
     fn recent_covers(&self, group: GroupId, above: Version) -> bool {
         self.engine()
@@ -330,20 +330,22 @@ impl Store {
         self.engine()?.cx.index.notes().get(subject)
     }
 
-    /// Returns the durable view table of `volume`. `None` means that the volume has only view 0.
+    /// Returns the durably stored view table of `volume`, which describes its snapshots and its writable head. `None`
+    /// means that the volume has only its initial view, view 0.
     pub fn table(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.engine()?.cx.index.tables().get(volume)
     }
 
-    /// Returns the version through which the replica of `group` is synced, as reported by the volume's holder. Zero if
-    /// no holder has reported one.
+    /// Returns the version up to which the replica of `group` has every write, as reported by the volume's holder. Zero
+    /// if no holder has reported one.
     pub fn synced_through(&self, group: GroupId) -> Version {
         self.engine()
             .map_or(Version::ZERO, |engine| engine.cx.index.tables().synced_through(group))
     }
 
-    /// Returns the groups of `volume` whose index pages are inconsistent with `table`. Storing that table would mark
-    /// these replicas as lost.
+    /// Returns the groups of `volume` whose stored index pages do not fit the snapshot history in `table`, for example
+    /// because the replica has missed too many snapshot changes. Under that table their pages would be attributed to
+    /// the wrong snapshots, so storing it marks the index of these replicas as lost.
     pub fn inconsistent_groups(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {
         self.engine()
             .map_or(Vec::new(), |engine| engine.cx.index.inconsistent_with(volume, table))
@@ -365,8 +367,9 @@ impl Store {
         CommitSeq(self.engine().map_or(0, |engine| engine.checkpoints.covered()))
     }
 
-    /// Returns the block usage of each view in the replica of `group`, oldest view first. While [pages are
-    /// left](Store::has_dead_pages), `new` may be too high and `exclusive` is approximate.
+    /// Returns the block usage of each view (snapshot or writable head) in the replica of `group`, oldest view first.
+    /// While [index pages of deleted snapshots remain](Store::has_dead_pages), the count `new` may be too high and
+    /// `exclusive` is approximate.
     pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         self.engine()
             .map_or_else(Vec::new, |engine| engine.cx.index.usage(group))
@@ -456,8 +459,9 @@ impl Store {
         self.engine().map(|engine| engine.lost_parts())
     }
 
-    /// Returns `Some` if large writes have used up the long free runs and [`StoreRequest::ClearRegions`] can create
-    /// more. The value is the number of data blocks written since opening, which the caller uses for pacing.
+    /// Returns `Some` if contiguous free space for large writes is running low and [`StoreRequest::ClearRegions`] can
+    /// create more by moving data. The value is the number of data blocks written since opening, which the caller uses
+    /// to pace these requests.
     pub fn wants_regions_cleared(&self) -> Option<u64> {
         let engine = self.engine().filter(|engine| engine.wants_regions_cleared())?;
         Some(engine.cx.io.counters.blocks_written)

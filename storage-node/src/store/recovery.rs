@@ -96,7 +96,8 @@ struct ReplayState {
     map: FreeSpaceMap,
     /// Number of the blocks marked in `map` that hold index pages.
     index_blocks: u64,
-    /// Key of the last leaf read from the root, used to check that leaves are in ascending order.
+    /// Key of the last index leaf read from the checkpoint's directory, used to check that leaves are in ascending
+    /// order.
     last_leaf: Option<ChunkKey>,
     leaves: u64,
     /// Whether replay has found an index page or leaf lost, so that the blocks freed by changes to it are unknown.
@@ -435,8 +436,9 @@ impl Recovery {
         self.read(recent);
     }
 
-    /// Builds the engine from the recovered state. `discarded` says whether the last batch was dropped. `swept` holds
-    /// the leaked blocks that the sweep found, or is `None` if no sweep was completed.
+    /// Builds the engine from the recovered state. `discarded` says whether the last batch of the log was dropped as
+    /// incomplete. `swept` holds the leaked blocks that a scan of the entire index found, or is `None` if no such scan
+    /// was completed.
     fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
         let superblock = self.superblock.expect("the superblock was read");
         let header = self.header();
@@ -536,7 +538,7 @@ impl ReplayState {
         }
     }
 
-    /// Restores one entry of the checkpoint's root. Returns `false` if it is invalid.
+    /// Restores one entry of the checkpoint's root (its top-level directory). Returns `false` if it is invalid.
     fn add(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::MapJournal(block) => self.map.journal.restore(block),
@@ -575,9 +577,9 @@ impl ReplayState {
         })
     }
 
-    /// Unmarks the log's blocks in the free-space map. Blocks that a batch freed through a lost index page stay marked,
-    /// although the log may have reused them since. Freeing such a log page would otherwise free a block that the map
-    /// counts as data.
+    /// Clears the free-space map's "holds data" mark on the blocks that the log occupies. If an index page is lost,
+    /// replay cannot tell which blocks a batch freed, so they stay marked, although the log may have reused them since.
+    /// Freeing such a log page later would otherwise free a block that the map counts as data.
     fn unmark_reused(&mut self) {
         let ahead = self.place.ahead;
         let log = self.log_pages.iter().flat_map(|(_, pages)| pages);
@@ -586,8 +588,8 @@ impl ReplayState {
         }
     }
 
-    /// Applies `effects` to the free-space map during replay. Fails with the number of a block that is allocated or
-    /// freed twice.
+    /// Applies `effects`, the device blocks that an index change has used and freed, to the free-space map during
+    /// replay. Fails with the number of a block that is allocated or freed twice.
     fn account(&mut self, effects: Effects) -> Result<(), u64> {
         for place in effects.used {
             if !self.map.set(place, true) && !self.index_lost {

@@ -146,9 +146,11 @@ pub enum StoreState {
 /// Progress of recovery while a store is being opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Number of checkpoint root and free-space map journal blocks read so far.
+    /// Number of blocks of the checkpoint's directory and of the free-space map's journal that recovery has read so
+    /// far.
     pub metadata_blocks: u64,
-    /// Total number of root and map journal blocks in the checkpoint. Zero until a checkpoint has been chosen.
+    /// Total number of blocks of the checkpoint's directory and of the free-space map's journal. Zero until a
+    /// checkpoint has been chosen.
     pub metadata_blocks_total: u64,
     /// Number of log batches replayed so far. The total is not known in advance.
     pub batches: u64,
@@ -270,7 +272,8 @@ pub struct Counters {
     pub blocks_swept: u64,
     /// Number of data blocks moved by compaction.
     pub blocks_moved: u64,
-    /// Number of the `blocks_moved` that were moved only to create long free runs.
+    /// Number of the `blocks_moved` that compaction moved only to create large free extents, rather than to defragment
+    /// them.
     pub blocks_moved_for_runs: u64,
     /// Number of data blocks verified by the scrub.
     pub blocks_scrubbed: u64,
@@ -290,12 +293,12 @@ pub struct Counters {
     pub confirmations: u64,
     /// Number of blocks of a backing file that were zeroed ahead of the allocator.
     pub zeroed_ahead: u64,
-    /// Number of writes that went into their chunk's change buffer, without accessing their index page.
+    /// Number of small writes whose index entries were buffered in their chunk, without accessing their index page.
     pub writes_buffered: u64,
-    /// Number of background merges of buffered changes into index pages.
+    /// Number of background merges of buffered small writes into their index pages.
     pub merges: u64,
-    /// Current number of buffered changes. Each may keep one replaced block allocated, which counts as data until the
-    /// merge.
+    /// Current number of buffered index entries of small writes that are not yet merged into their index pages. Each
+    /// may keep one replaced block allocated, which counts as data until the merge.
     pub changes_buffered: u64,
     /// Current number of device blocks occupied by index pages and leaves.
     pub index_blocks: u64,
@@ -323,9 +326,9 @@ pub struct Counters {
     pub index_hits: u64,
     /// Number of read requests that had to wait for a part of the index to be loaded.
     pub index_misses: u64,
-    /// Current number of entries in the list of recent changes.
+    /// Current number of entries in the list of recent changes (the store's bounded log of its latest writes).
     pub recent_changes: u64,
-    /// Current approximate number of free blocks in long runs.
+    /// Current approximate number of free blocks in large contiguous extents (by default, 1 MiB or more).
     pub long_run_blocks: u64,
     /// Number of free-space map pages read since opening finished.
     pub map_loads: u64,

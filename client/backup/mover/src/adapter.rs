@@ -21,8 +21,8 @@ pub(crate) struct VolumeAdapter<'a> {
     meta: &'a MetaClient,
     volume: &'a Volume,
     bases: Mutex<BTreeMap<[u8; 16], Arc<Changes<'a>>>>,
-    /// The first error from the cluster. Kept here because the error that a backup run returns does not distinguish
-    /// cluster failures from store failures.
+    /// The first error from the cluster. Kept here because the error returned by the backup or restore code does not
+    /// distinguish cluster failures from object store failures.
     first_error: OnceLock<JobError>,
 }
 
@@ -45,8 +45,8 @@ impl<'a> VolumeAdapter<'a> {
         }
     }
 
-    /// Returns the root cause of `error`: the first cluster failure on this disk if there was one, and otherwise
-    /// `error` itself.
+    /// Returns the root cause of `error`: the first cluster failure recorded by this adapter if there was one, and
+    /// otherwise `error` itself.
     pub(crate) fn root_cause(&self, error: Error) -> JobError {
         self.first_error.get().cloned().unwrap_or_else(|| error.into())
     }
@@ -59,7 +59,7 @@ impl<'a> VolumeAdapter<'a> {
     }
 
     /// Runs a volume operation with a timeout. Volume I/O waits forever while too few replicas respond, but a job must
-    /// not, because other jobs are waiting for its slot.
+    /// not, because it would hold up the jobs queued behind it.
     async fn with_timeout<T>(&self, operation: impl Future<Output = Result<T, VolumeError>>) -> Result<T, Error> {
         let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
             Ok(Ok(value)) => return Ok(value),
@@ -83,8 +83,9 @@ impl<'a> VolumeAdapter<'a> {
         Ok(all.find(|it| it.id == id).map(|it| it.name))
     }
 
-    /// Returns the handle for listing the blocks changed since `snapshot`. Returns `None` if no snapshot or bookmark
-    /// with that id exists, or if it is on another branch of the volume's history.
+    /// Returns the handle for listing the blocks changed since `snapshot`. Returns `None` if neither the snapshot nor
+    /// its bookmark (the record kept of a deleted snapshot) exists, or if it is on another branch of the volume's
+    /// history.
     async fn changes_since(&self, snapshot: Uuid) -> Result<Option<Arc<Changes<'a>>>, JobError> {
         if let Some(known) = lock(&self.bases).get(&snapshot.0) {
             return Ok(Some(known.clone()));

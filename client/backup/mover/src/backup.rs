@@ -188,7 +188,8 @@ async fn open_snapshot(job: &Job) -> Result<(admin::Snapshot, Volume), JobError>
     Ok((snapshot, opened))
 }
 
-/// Closes the snapshot before the job is reported, because the leader deletes the snapshot when it receives the report.
+/// Closes the snapshot that a job has read. Must precede the job's final report, because the metadata leader deletes
+/// the snapshot when it receives that report.
 async fn close(snapshot: Volume) {
     let _ = tokio::time::timeout(CLOSE_BOUND, snapshot.close()).await;
 }

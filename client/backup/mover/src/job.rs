@@ -25,8 +25,8 @@ pub(crate) struct Job {
     pub(crate) progress: Arc<Progress>,
     /// The cluster client of the current attempt, if one has been started.
     client: Cell<Option<Client>>,
-    /// Whether the final report is in flight. The leader drops the job on receiving it, possibly before its response
-    /// arrives, and that must not count as a cancellation.
+    /// Whether the job's final report to the metadata leader is in flight. On receiving it the leader removes the job
+    /// from its list, possibly before its response arrives here, and that removal must not be taken for a cancellation.
     is_reporting: Cell<bool>,
 }
 
@@ -42,7 +42,8 @@ impl Job {
         }
     }
 
-    /// Runs the job until the leader has its result, or until the sender of `unwanted` is dropped.
+    /// Runs the job until the metadata leader has received its result, or until it is cancelled by dropping the sender
+    /// of `unwanted`.
     pub(crate) async fn run(&self, unwanted: oneshot::Receiver<Infallible>) {
         let MoverJob {
             id,
@@ -139,7 +140,8 @@ impl Job {
         self.send(report).await
     }
 
-    /// Returns all backup series that the cluster expects to be in the store. Empty if the job covers only one series.
+    /// Returns all backup series (one series is all backups of one volume) that the cluster expects to be in the store.
+    /// Empty if the job covers only one series.
     async fn known_series(&self) -> Result<Vec<KnownSeries>, JobError> {
         let mut known = Vec::new();
         let mut next = self.order.series.is_empty().then_some(0);

@@ -47,6 +47,7 @@ pub struct Mover {
     pub keys: Keks,
     /// The backup stores that this mover can access.
     pub stores: Stores,
-    /// Interval at which a long backup commits its progress (BK7). `None` uses the default.
+    /// Interval at which a long backup records its progress in the store, so that it can resume after an interruption
+    /// (BK7). `None` uses the default of 5 minutes.
     pub commit_interval: Option<Duration>,
 }

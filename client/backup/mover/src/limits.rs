@@ -19,13 +19,16 @@ pub(crate) const IO_BOUND: Duration = Duration::from_secs(900);
 pub(crate) const CLOSE_BOUND: Duration = Duration::from_secs(10);
 /// Number of recent progress reports from which a job's rate and remaining time are estimated.
 pub(crate) const RATE_SAMPLES_MAX: usize = 30;
-/// Maximum number of concurrent backup listing queries. The leader resends the others later.
+/// Maximum number of requests to list backups that the mover serves concurrently. The metadata leader resends any
+/// excess requests later.
 pub(crate) const QUERIES_MAX: usize = 16;
-/// Number of backups after which a page of a listing includes no further series.
+/// Soft limit on the number of backups in one page of a backup listing. Once it is reached, the backups of further
+/// volumes go to the next page.
 pub(crate) const PAGE_BACKUPS: usize = 1000;
-/// Elapsed time after which a page of a backup listing includes no further series.
+/// Soft limit on the time spent building one page of a backup listing. Once it has passed, the backups of further
+/// volumes go to the next page.
 pub(crate) const PAGE_TIME: Duration = Duration::from_secs(2);
 /// Timeout for listing the backups in a store.
 pub(crate) const QUERY_BOUND: Duration = Duration::from_secs(20);
-/// Number of backup series that a listing or a sweep processes concurrently.
+/// Number of backup series (one per volume) that a listing or a garbage collection of the store processes concurrently.
 pub(crate) const SERIES_AT_ONCE: usize = 8;

@@ -86,8 +86,9 @@ pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJ
     }
 }
 
-/// Returns the backup series that a job covers, each with its volume's name if the cluster knows it. A job for the
-/// entire store also covers `known` series that have vanished from the store (BK9).
+/// Returns the backup series (one per backed-up volume) that a job covers, each with its volume's name if the cluster
+/// knows it. A job for the entire store also covers the series in `known`, the cluster's list, so that it detects any
+/// that have vanished from the store (BK9).
 async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) -> Result<Vec<(Series, &'a str)>> {
     let listed = select(store, &order.series).await?.into_iter();
     let mut all = BTreeMap::from_iter(listed.map(|id| (id, (with_last_run(order, id), ""))));
@@ -102,7 +103,7 @@ async fn targets<'a>(store: &Store, order: &MoverJob, known: &'a [KnownSeries]) 
 }
 
 /// Reads and checks the backups selected by `order`, and records any damage so that the next backup uploads that data
-/// again (BK12). Also checks that the store contains the `known` series.
+/// again (BK12). Also checks that the store still has the backups of each volume in `known`, the cluster's own list.
 ///
 /// # Errors
 /// A store request fails, or damage is found. `report` then lists all the damage found.
@@ -134,8 +135,8 @@ pub async fn verify(
     verdict
 }
 
-/// Garbage-collects the store: deletes objects that no backup has needed within the store's `grace` period. First
-/// extends the object locks if that is due (BK15).
+/// Garbage-collects the store: deletes objects that no backup has needed within the store's `grace` period. First, if
+/// due, extends the S3 Object Lock retention that protects the needed objects from deletion (BK15).
 ///
 /// # Errors
 /// As for [`verify`].
@@ -173,8 +174,9 @@ fn is_series_error(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Damaged | ErrorKind::NewerFormat)
 }
 
-/// Sorts an error by scope, so that one bad series does not stop the job. An error that affects only series `id` is
-/// added to `report` and returned as `Ok(Err(_))`; any other is returned as `Err`.
+/// Classifies an error by scope, so that one volume's bad backups do not stop a job that covers the whole store. An
+/// error that affects only the backup series `id` is added to `report` and returned as `Ok(Err(_))`; any other is
+/// returned as `Err`.
 fn skip_series_error(
     id: SeriesId,
     volume: &str,

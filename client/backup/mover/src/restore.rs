@@ -17,8 +17,8 @@ use crate::job::Job;
 use crate::job_error::JobError;
 use crate::maintenance::{append_note, catalog_of, confirm, series_of};
 
-/// Restores a backup into a new volume. Also sends the job's report, because the volume must still be attached when the
-/// leader receives it.
+/// Restores a backup into a new volume. Also sends the job's final report while the volume is still attached, because
+/// the metadata leader deletes an unfinished import whose client has detached.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
     let meta = &job.mover.meta;
     let options = job.order.restore.clone().unwrap_or_default();
@@ -56,8 +56,8 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     .await
 }
 
-/// Returns the volume settings that a backup stores for its restore. Labels and schedules are omitted, so that a copy
-/// restored for a drill does not get backed up itself.
+/// Returns the volume settings that a backup stores for its restore. Labels and backup schedules are omitted, so that a
+/// copy created by a test restore does not get backed up itself.
 pub(crate) fn settings_of(volume: &admin::Volume) -> BTreeMap<String, String> {
     let all = [
         ("replicas", volume.replicas.to_string()),
@@ -117,8 +117,8 @@ async fn create(
     })
 }
 
-/// Deletes the volume `name` if an earlier attempt left it behind. This is safe because the name was unused when the
-/// leader queued the job.
+/// Deletes the volume `name` if an earlier attempt of this restore left it behind. The volume cannot be a user's,
+/// because the name was unused when the metadata leader queued the job.
 async fn delete_leftover(meta: &MetaClient, name: &str) -> Result<(), JobError> {
     let volume = VolumeSelector::name(name);
     let force = true;

@@ -100,8 +100,8 @@ impl JobScheduler {
         }
     }
 
-    /// Builds the next progress report, and removes finished jobs. No other place may remove them, or this could
-    /// happen:
+    /// Builds the next progress report for the metadata leader, and removes finished jobs from `jobs`. Jobs may be
+    /// removed only here, between two requests, or this could happen:
     /// 1. The leader sends a response that lists a job.
     /// 2. The job finishes and is removed.
     /// 3. The response arrives and starts the job again.
@@ -196,8 +196,8 @@ impl RunningJob {
     }
 }
 
-/// Runs `work` on a dedicated thread. Jobs compress and encrypt, so on the runtime's workers they would delay the
-/// reports that renew their leases.
+/// Runs `work` on a dedicated thread. Jobs do CPU-heavy compression and encryption; on the tokio worker threads this
+/// would delay the progress reports that keep the jobs assigned to this mover.
 fn spawn(work: impl AsyncFnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
     let runtime = tokio::runtime::Handle::current();
     let thread = std::thread::Builder::new().name("cairn-job".into());

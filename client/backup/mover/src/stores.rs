@@ -17,8 +17,8 @@ pub struct Stores(Arc<Mutex<BTreeMap<String, Arc<StoreEntry>>>>);
 pub(crate) struct StoreEntry {
     name: String,
     pub(crate) remote: Remote,
-    /// A second client without the rate limit, for listings. Otherwise a listing, and a restore that needs it, would
-    /// time out behind the uploads of a backup.
+    /// A second object store client without the bandwidth limit, used to list backups. Otherwise a listing, and a
+    /// restore that needs it, would time out behind the uploads of a backup.
     list_remote: Remote,
     opened: Mutex<Option<Store>>,
 
@@ -88,8 +88,8 @@ impl Stores {
 }
 
 impl StoreEntry {
-    /// Opens the store, reusing the cached handle if possible. Unless `id` is empty, the store's id must match it
-    /// (BK9).
+    /// Opens the backup store, reusing the cached handle if possible. Unless `id` is empty, the store's id must match
+    /// it, which detects a wrong URL or an unmounted directory (BK9).
     pub(crate) async fn open(&self, keys: &Keks, id: &str, as_of_unix_ms: Option<u64>) -> Result<Store, JobError> {
         let is_wanted = |store: &Store| as_of_unix_ms.is_none() && store.id().to_string() == id;
         if let Some(kept) = lock(&self.opened).clone().filter(is_wanted) {

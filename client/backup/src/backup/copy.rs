@@ -1,5 +1,5 @@
-//! The data path of a backup run: reads blocks from the snapshot, fills packs, and uploads them along with the changed
-//! maps.
+//! The data path of a backup: reads blocks from the snapshot, collects them into packs (data objects), and uploads
+//! these along with the changed maps, which record the pack of each block.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use crate::snapshot::{ReadAhead, Scan};
 use crate::window::Window;
 use crate::{Catalog, Phase, Result};
 
-/// Copies the data of one backup run. Handles one 64 GiB section at a time, so its memory use does not depend on the
-/// volume's size.
+/// Copies a backup's data to the store until the next commit. Handles one 64 GiB section of the volume at a time, so
+/// its memory use does not depend on the volume's size.
 pub(super) struct Copier<'a> {
     job: Job<'a>,
     catalog: &'a Catalog,
     reads: ReadAhead<'a>,
     puts: Window<'a, ()>,
-    /// Block map of the section being copied.
+    /// Block map of the 64 GiB section being copied: records which pack (data object) holds each block.
     map: Map,
     is_map_changed: bool,
     pack: Option<PackWriter<'a>>,
-    /// Number under which the section's map lists the most recently opened pack.
+    /// Number by which `map` refers to the pack (data object) that was most recently opened for writing.
     location: BlockLocation,
     packs_put: u32,
     uploaded_bytes: u64,
@@ -54,8 +54,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Advances `draft` until it is complete or a periodic commit is due, and returns whether it is complete. On
-    /// return, every object that it references is in the store.
+    /// Copies data for the backup in progress, `draft`, until it is complete or a periodic commit is due, and returns
+    /// whether it is complete. On return, every object that `draft` references is in the store.
     pub(super) async fn copy(mut self, draft: &mut Draft) -> Result<bool> {
         let end = draft.manifest.volume.sections() * SECTION_CHUNKS;
         while draft.state.cursor < end {
@@ -84,7 +84,8 @@ impl<'a> Copier<'a> {
         store.host.elapsed().saturating_sub(self.started_at) >= store.tuning.commit_interval
     }
 
-    /// Loads the map of section `number` and returns a planner for it, or `None` if the section needs no work.
+    /// Prepares to copy the volume's 64 GiB section `number`: loads its block map from the older backup, and returns a
+    /// planner that decides which blocks to read. Returns `None` if the section needs no work.
     async fn open_section(&mut self, number: u32, draft: &mut Draft) -> Result<Option<Planner<'a>>> {
         let section_range = draft.manifest.volume.bytes_of(number);
         let mut bytes = u64::from(draft.state.cursor) * CHUNK_BYTES..section_range.end;
@@ -118,8 +119,8 @@ impl<'a> Copier<'a> {
         Ok(Some(Planner::new(self.job, self.catalog, &self.map, changes, bytes)))
     }
 
-    /// Copies one section. Returns the next chunk to copy if it stopped early for a commit, or `None` if the section is
-    /// done.
+    /// Copies one 64 GiB section of the volume. Returns the next chunk to copy if it stopped early because a periodic
+    /// commit is due, or `None` if the section is done.
     async fn copy_section(&mut self, mut planner: Planner<'a>, phase: Phase) -> Result<Option<u32>> {
         let size = self.job.request.volume.size_bytes;
         loop {

@@ -30,24 +30,24 @@ pub struct BackupRequest {
     pub label: Label,
     /// Size and settings of the volume at the time of the snapshot.
     pub volume: VolumeInfo,
-    /// Whether to make a full backup, which shares no objects with other backups. A full backup is allowed even if the
-    /// store lacks the series' last confirmed run.
+    /// Whether to make a full backup, which shares no objects with other backups. Unlike an incremental one, it is
+    /// allowed even if the store has lost the most recent committed change to this volume's backups.
     pub full: bool,
-    /// Retention policy for older backups of the same schedule. `None` keeps them all.
+    /// Retention policy for older backups made by this backup's schedule. `None` keeps them all.
     pub retention: Option<Retention>,
 }
 
 /// Result of a backup that has completed and been confirmed in the store.
 #[derive(Clone, Debug)]
 pub struct BackupOutcome {
-    /// The series' new catalog, which lists the backup.
+    /// The new catalog (the list of all backups of the volume), which includes this backup.
     pub catalog: Catalog,
     /// The backup's entry in the catalog.
     pub backup: Backup,
     /// Names of the older backups that the retention policy has dropped.
     pub dropped: Vec<String>,
-    /// Whether no list of changed blocks was available, so that the volume was compared with an older backup by hashes
-    /// (BK5).
+    /// Whether no list of changed blocks was available, so that the whole volume was read and its block hashes were
+    /// compared with those of an older backup (BK5).
     pub compared: bool,
 }
 
@@ -131,7 +131,7 @@ impl BackupRequest {
     }
 }
 
-/// Context shared by all runs of one backup.
+/// Parameters and handles shared by all steps of one backup, including across its periodic commits.
 #[derive(Clone, Copy)]
 struct Job<'a> {
     folder: SeriesFolder<'a>,
@@ -140,7 +140,8 @@ struct Job<'a> {
     progress: &'a Progress,
 }
 
-/// The manifest of a backup in progress, which is updated section by section from an older snapshot to the new one.
+/// A backup in progress. Its manifest (the top-level index of its data) starts as a copy of an older backup's, and is
+/// updated to the new snapshot one 64 GiB section of the volume at a time.
 struct Draft {
     manifest: Manifest,
     state: UnfinishedBackup,
@@ -149,8 +150,9 @@ struct Draft {
 }
 
 impl Job<'_> {
-    /// Checks that this backup may build on the catalog `parent`. `own` is this job's previous run; if another run has
-    /// come in between, the job has been superseded.
+    /// Checks that this backup may build on `parent`, the latest catalog (list of backups) of the volume. `own`
+    /// identifies this job's previous commit, if any; if `parent` is a different commit, another job has superseded
+    /// this one.
     fn check_parent(self, parent: Option<&Catalog>, own: Option<RunId>) -> Result<()> {
         let request = self.request;
         let mut catalog = parent.cloned().unwrap_or_default();
@@ -182,7 +184,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Chooses the manifest in the parent catalog to build on (BK4), and describes which snapshots its content
+    /// Chooses the backup to build on incrementally. Only backups in `catalog` qualify, because garbage collection may
+    /// delete any others (BK4). The result identifies that backup's manifest and the snapshots that its content
     /// reflects. `None` means start from scratch.
     fn origin(self, catalog: &Catalog, fresh: UnfinishedBackup) -> Option<UnfinishedBackup> {
         let resumes = |unfinished: &UnfinishedBackup| {
@@ -247,7 +250,8 @@ impl Job<'_> {
         Ok(draft)
     }
 
-    /// Returns the run of an arbitrary manifest in the series. Used only by a deliberately planted bug in tests.
+    /// Returns the id of the backup run that wrote the first manifest found in the store, even if no catalog references
+    /// it. Used only by a deliberately planted bug in tests.
     async fn any_manifest(self) -> Result<Option<RunId>> {
         let mut listing = Lister::new(&*self.folder.store.objects, "", None);
         while let Some(object) = listing.next().await? {
@@ -260,7 +264,8 @@ impl Job<'_> {
         Ok(None)
     }
 
-    /// Uploads the manifest and then the catalog. Returns the names of the backups that retention has dropped.
+    /// Commits `draft` to the store: uploads its manifest (the index of its data), and then the catalog that lists it.
+    /// Returns the names of the backups that the retention policy has dropped.
     async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
         let store = self.folder.store;
         let manifest = &draft.manifest;

@@ -1,5 +1,5 @@
-//! Plans what a backup does with each block of a section: keep it, zero it, upload it, compare it by hash, or renew it
-//! (upload it again to free an old pack).
+//! Plans what a backup does with each block of a 64 GiB section of the volume: keep it, zero it, upload it, compare it
+//! by hash, or renew it (upload it again, so that the old pack, the data object that holds it, can be deleted).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,10 +21,11 @@ pub(super) enum Action {
     Keep,
     Zero,
     Upload,
-    /// Reads the blocks, and uploads those whose hashes differ from the hashes stored in their pack.
+    /// Reads the blocks from the snapshot, and uploads those whose hashes differ from the hashes stored with the older
+    /// backup.
     Compare,
-    /// Uploads unchanged blocks again so that their old pack can be freed. A block that the cluster cannot read stays
-    /// in its old pack.
+    /// Uploads unchanged blocks again, so that the old pack (data object) that holds them can be deleted. A block that
+    /// the cluster cannot read stays in its old pack.
     Renew,
 }
 
@@ -39,14 +40,17 @@ pub(super) struct Plan {
     pub(super) chunk: u32,
     pub(super) page: Page,
     pub(super) steps: Vec<(Piece, Action)>,
-    /// Stored hash of each block to compare, in order. `None` if the index of the block's pack is damaged.
+    /// The older backup's hash of each block whose action is `Compare`, in block order. `None` if the hash is
+    /// unavailable because the index of the block's pack (data object) is damaged.
     pub(super) hashes: Vec<Option<u64>>,
 }
 
-/// Iterates over the chunks of one section that may need work, and produces a `Plan` for each.
+/// Iterates over the chunks of one 64 GiB section of the volume that the backup may have to update, and produces a
+/// `Plan` for each.
 pub(super) struct Planner<'a> {
     job: Job<'a>,
-    /// Scan of the blocks changed since the base snapshot. `None` means that any block may have changed.
+    /// Iterator over the blocks changed since the snapshot of the previous backup. `None` means that any block may have
+    /// changed.
     changes: Option<Scan<'a>>,
     allocated: Scan<'a>,
     damaged: BTreeSet<BlockLocation>,
@@ -83,7 +87,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the next chunk that may need work, or `None` at the end of the section.
+    /// Returns the next chunk that the backup may have to update, or `None` at the end of the current 64 GiB section.
     pub(super) async fn peek(&mut self, map: &Map) -> Result<Option<u32>> {
         let scan = self.changes.as_mut().unwrap_or(&mut self.allocated);
         let listed = scan.first_from(u64::from(self.cursor) * CHUNK_BYTES).await?;
@@ -92,8 +96,8 @@ impl<'a> Planner<'a> {
         Ok(listed.into_iter().chain(paged.map(|(chunk, _)| *chunk)).min())
     }
 
-    /// Plans several chunks at once, so that many reads can be in flight even if each chunk needs few. Returns an empty
-    /// list at the end of the section.
+    /// Plans the backup of several chunks at once, so that many reads can be in flight even if each chunk needs few.
+    /// Returns an empty list at the end of the current 64 GiB section.
     pub(super) async fn batch(&mut self, map: &Map) -> Result<Vec<Plan>> {
         let mut plans = Vec::new();
         let mut weight = 0;
@@ -173,12 +177,14 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns whether packs that hold `stored` blocks, `live` of them still referenced, are less than half used.
+/// Returns whether a set of packs (data objects) is less than half used, given that they hold `stored` blocks of which
+/// `live` are still referenced.
 pub(super) fn is_sparse(stored: u64, live: u64) -> bool {
     stored > 2 * live
 }
 
-/// Selects the emptiest packs of a section for renewal, until the section's packs would be at least half used.
+/// Selects the packs (data objects) in `map` whose referenced blocks should be uploaded again, so that these packs can
+/// be deleted. Takes the emptiest first, until the packs would be at least half used overall.
 fn sparse_packs(map: &Map) -> BTreeSet<BlockLocation> {
     let (mut stored, live) = map.stored_and_live();
     let mut packs: Vec<(&BlockLocation, &Pack)> = map.packs.iter().collect();
@@ -193,7 +199,8 @@ fn sparse_packs(map: &Map) -> BTreeSet<BlockLocation> {
     renewed
 }
 
-/// If a chunk references too many packs, selects for renewal the half of them that hold the fewest of its blocks.
+/// Limits the fragmentation of a chunk. If its blocks are spread over too many packs (data objects), returns the half
+/// of these packs that hold the fewest of its blocks; the backup uploads those blocks again.
 fn crowded_packs(page: &Page) -> BTreeSet<BlockLocation> {
     let mut packs: Vec<(BlockLocation, u32)> = page.counts().into_iter().filter(|(place, _)| place.is_pack()).collect();
     if packs.len() < CHUNK_PACKS_RENEWED_AT {

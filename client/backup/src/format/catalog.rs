@@ -1,5 +1,5 @@
-//! The catalog object, which lists all backups of a series (one volume's backups in one store). Each run that changes
-//! the series writes a new catalog.
+//! The catalog object, which lists all backups of a series (one volume's backups in one store). Each change to the
+//! series, called a run, writes a new catalog.
 
 use std::collections::BTreeMap;
 
@@ -11,29 +11,30 @@ use super::names::{ObjectId, RunId, SeriesId, Uuid};
 use super::{FormatResult, Record, ensure, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 
-/// The list of all backups of one volume in a store (a series), as written by one run. Every change to the series
-/// writes a new catalog.
+/// The list of all backups of one volume in a store (a series). Catalogs are immutable: every change to the series,
+/// such as adding or deleting a backup, writes a new one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
-    /// Id of the backup series that this catalog describes.
+    /// Id of the backup series (all backups of one volume in the store) that this catalog describes.
     pub series: SeriesId,
-    /// Id of the run that wrote this catalog.
+    /// Id of the run (one change to the volume's backups, such as a backup or a deletion) that wrote this catalog.
     pub run: RunId,
-    /// The volume that is allowed to add backups to the series (BK14).
+    /// The only volume that is allowed to add backups to this catalog (BK14).
     pub owner: Owner,
     /// The complete backups, in the order in which they were added.
     pub backups: Vec<Backup>,
     /// An incomplete backup that can be resumed (BK7) but not restored.
     pub unfinished: Option<UnfinishedBackup>,
-    /// Feature level that determines which fields the encoded catalog contains.
+    /// Format version of this catalog, expressed as a cluster feature level. Determines which fields its encoding
+    /// contains.
     pub(crate) level: Level,
     pub(crate) adopted: Option<Adoption>,
-    /// Known damaged objects, each with the run that recorded the damage. Backups made by later runs do not reference
-    /// the object (BK12).
+    /// Known damaged objects, each with the id of the catalog update that recorded the damage. Backups made after that
+    /// update do not reference the object (BK12).
     pub(crate) damaged: BTreeMap<ObjectId, RunId>,
 }
 
-/// The volume that owns a backup series.
+/// The volume that owns a backup series (one volume's backup history in a store), and alone may add backups to it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Owner {
     /// Id of the cluster that contains the volume.
@@ -58,7 +59,7 @@ pub struct Group {
 /// Name of a backup, and the identity of the snapshot that it was made from.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Label {
-    /// Name of the backup, unique within its series.
+    /// Name of the backup, unique among the backups of its volume in the store.
     pub name: String,
     /// Time at which the snapshot was taken, in Unix milliseconds.
     pub taken_unix_ms: u64,
@@ -75,7 +76,8 @@ pub struct Label {
 pub struct Backup {
     /// Name of the backup and identity of its snapshot.
     pub label: Label,
-    /// Id of the run that wrote the backup's manifest.
+    /// Id of the run (the committed step of a backup job) that wrote the backup's manifest, its top-level index. The
+    /// manifest's object name is derived from this id.
     pub run: RunId,
     /// Size of the volume in bytes.
     pub size_bytes: u64,
@@ -85,11 +87,12 @@ pub struct Backup {
     pub data_bytes: u64,
     /// Bytes that are missing from the backup because the cluster could not read them.
     pub lost_bytes: u64,
-    /// Total size in bytes of the packs and maps that this backup added to the store.
+    /// Total size in bytes of the block data objects (packs) and block maps that this backup added to the store.
     pub uploaded_bytes: u64,
     /// Whether an object that this backup needs was found to be damaged.
     pub damaged: bool,
-    /// Version of the program that completed the backup. Recorded only in catalogs of feature level 2 or higher.
+    /// Version of the Cairn program that completed the backup. `None` if unknown; only catalogs of format 2 or higher
+    /// record it.
     pub written_by: Option<String>,
 }
 
@@ -101,14 +104,16 @@ pub struct UnfinishedBackup {
     pub(crate) run: RunId,
     /// Index of the first chunk that has not been backed up yet.
     pub(crate) cursor: u32,
-    /// Id of the snapshot that the chunks from `cursor` on still match. `None` if they match no single snapshot.
+    /// Id of the older snapshot whose content the unfinished backup still has for the chunks from `cursor` on. `None`
+    /// if those chunks match no single snapshot.
     pub(crate) base: Option<Uuid>,
     pub(crate) full: bool,
     pub(crate) uploaded_bytes: u64,
 }
 
-/// Set after another volume has taken over the series: the backup made by `run` has the same content as the new owner's
-/// `bookmark`.
+/// Record left when another volume takes over a backup history, so that its first backup can be incremental. States
+/// that the existing backup identified by `run` has the same content as the new owner's `bookmark` (a change-tracking
+/// point).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adoption {
     pub(crate) run: RunId,
@@ -123,8 +128,8 @@ impl Catalog {
     }
 }
 
-/// The series and run ids are not encoded: they are part of the object's name, from which its encryption key is
-/// derived.
+/// The `series` and `run` fields are not encoded: they are part of the catalog object's name, from which its encryption
+/// key is derived.
 impl Record for Catalog {
     fn format(&self) -> u32 {
         self.level.0.max(FIRST_FORMAT)

@@ -79,7 +79,7 @@ impl StoreKey {
     }
 }
 
-/// The store key, encrypted under a key-encryption key (KEK).
+/// The backup store's master key, encrypted under a key-encryption key (KEK).
 pub(crate) struct WrappedKey {
     nonce: [u8; NONCE_LEN],
     sealed: [u8; 48],

@@ -34,8 +34,8 @@ impl VolumeInfo {
     }
 }
 
-/// A manifest's reference to the block map of one section. The block counts let a backup decide whether it needs to
-/// load the map at all.
+/// A backup's reference to the block map object of one 64 GiB section of the volume. Includes block counts, from which
+/// the next backup can decide whether it needs to load the map at all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Section {
     pub(crate) run: RunId,
@@ -65,11 +65,13 @@ impl Record for Section {
     }
 }
 
-/// The root object of one backup: the volume's properties, and a reference to each section's block map.
+/// The root object of one backup: the volume's properties, and a reference to the block map of each 64 GiB section of
+/// the volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Manifest {
     pub(crate) volume: VolumeInfo,
-    /// Map references by section number. All-zero sections have no entry.
+    /// Reference to the block map of each 64 GiB section of the volume, by section number. All-zero sections have no
+    /// entry.
     pub(crate) sections: BTreeMap<u32, Section>,
 }
 

@@ -15,14 +15,14 @@ use super::seal::{Kind, ObjectKey, ObjectShape, SealedBytes, Sealer, compress, d
 use super::{FormatResult, Record, byte_range, ensure, invalid, put_pairs, take_pairs};
 use crate::limits::{PACK_BLOCKS_MAX, SECTION_CHUNKS, SECTION_PACKS_MAX};
 
-/// A map's reference to a pack, the object that holds block data.
+/// A block map's reference to a pack, the object that holds block data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Pack {
     pub(crate) run: RunId,
     pub(crate) number: u32,
     pub(crate) shape: ObjectShape,
     pub(crate) blocks: u32,
-    /// Number of the pack's blocks that this map still references.
+    /// Number of blocks in this pack (data object) that the block map still references. The others are stale.
     pub(crate) live: u32,
 }
 
@@ -54,10 +54,12 @@ impl Record for Pack {
     }
 }
 
-/// The index at the end of a map object, which lists its packs and pages.
+/// The index at the end of a block map object. Lists the packs (data objects) that the map references, and the map's
+/// pages (per-chunk tables of block locations).
 pub(crate) struct MapIndex {
     pub(crate) packs: BTreeMap<BlockLocation, Pack>,
-    /// Byte offset of each chunk's page within the map object, keyed by chunk index.
+    /// Byte offset of each chunk's page (its table of block locations) within the block map object, keyed by chunk
+    /// index.
     pub(crate) pages: BTreeMap<u32, u32>,
     pub(crate) lost: u32,
 }
@@ -81,11 +83,12 @@ impl Record for MapIndex {
     }
 }
 
-/// The block map of one section, loaded in memory. Its pages are kept compressed.
+/// The in-memory block map of one 64 GiB section of a volume, which records the pack (data object) that holds each
+/// block. Its per-chunk pages are kept compressed.
 #[derive(Default)]
 pub(crate) struct Map {
     pub(crate) packs: BTreeMap<BlockLocation, Pack>,
-    /// Compressed pages, keyed by chunk index. All-zero chunks have no page.
+    /// Compressed table of block locations (page) for each chunk, keyed by chunk index. All-zero chunks have no entry.
     pub(crate) pages: BTreeMap<u32, Box<[u8]>>,
     pub(crate) lost: u32,
 }
@@ -105,7 +108,8 @@ impl Map {
         })
     }
 
-    /// Encodes and encrypts the map. Returns the object's bytes and its manifest entry.
+    /// Encodes and encrypts the block map. Returns the object's bytes, and the entry by which the backup's manifest
+    /// refers to it.
     pub(crate) fn seal(mut self, run: RunId, key: ObjectKey) -> (Bytes, Section) {
         self.packs.retain(|_, pack| pack.live > 0);
         let (stored, live) = self.stored_and_live();
@@ -135,7 +139,8 @@ impl Map {
         )
     }
 
-    /// Returns the total number of blocks in the map's packs, and the number of those that the map still references.
+    /// Returns the total number of blocks in the packs (data objects) that this map uses, and the number of those
+    /// blocks that the map still references.
     pub(crate) fn stored_and_live(&self) -> (u64, u64) {
         let add = |(stored, live), pack: &Pack| (stored + u64::from(pack.blocks), live + u64::from(pack.live));
         self.packs.values().fold((0, 0), add)
@@ -147,7 +152,8 @@ impl Map {
             .map_or_else(|| Ok(Page::zero()), |page| Page::decode(&decompress(page)?))
     }
 
-    /// Replaces the page of `chunk`, and updates the counts of live and lost blocks.
+    /// Replaces the table of block locations for `chunk`, `old`, with `new`. Updates the counts of referenced blocks in
+    /// each pack, and of lost (unreadable) blocks.
     pub(crate) fn replace(&mut self, chunk: u32, old: &Page, new: &Page) -> FormatResult<()> {
         assert_eq!(new.end(), BLOCKS_PER_CHUNK, "the page of chunk {chunk}");
         for (page, sign) in [(old, -1), (new, 1)] {
@@ -168,8 +174,8 @@ impl Map {
         Ok(())
     }
 
-    /// Calls `visitor`, in order, with each non-zero byte range and its location. Ranges are clamped to the volume's
-    /// `size`.
+    /// Calls `visitor`, in order, with each volume byte range that is not mapped to zeroes, and with its location in
+    /// the backup. Ranges are clamped to the volume's `size`.
     pub(crate) fn visit(&self, size: u64, mut visitor: impl FnMut(Range<u64>, BlockLocation)) -> FormatResult<()> {
         for chunk in self.pages.keys() {
             for (blocks, place) in self.page(*chunk)?.extents {
@@ -181,8 +187,8 @@ impl Map {
         Ok(())
     }
 
-    /// Checks that the block counts in the index match the pages, within a volume of `size` bytes. A restore follows
-    /// the index and would otherwise miss blocks.
+    /// Checks that the map's stored block counts (per pack, and of lost blocks) match its per-chunk location tables,
+    /// for a volume of `size` bytes. A restore relies on these counts, and would miss blocks if they were wrong.
     pub(crate) fn check(&self, size: u64) -> FormatResult<()> {
         let mut left: BTreeMap<BlockLocation, i64> =
             self.packs.iter().map(|(at, pack)| (*at, pack.live.into())).collect();

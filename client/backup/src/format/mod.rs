@@ -44,7 +44,7 @@ pub(crate) trait Record: Sized {
 
     fn take(input: &mut Reader<'_>) -> FormatResult<Self>;
 
-    /// Returns the format version for the trailer of an object whose last part is this record.
+    /// Returns the format version to write into the trailer of a stored object that ends with this record.
     fn format(&self) -> u32 {
         FIRST_FORMAT
     }

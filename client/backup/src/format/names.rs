@@ -42,9 +42,10 @@ impl Record for Uuid {
 /// Id of a series (all backups of one volume in a store), derived from the volume that first owned it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SeriesId {
-    /// Id of the cluster of the series' first owner.
+    /// Id of the cluster containing the volume for which this backup series was created. Stays unchanged if another
+    /// volume takes the series over.
     pub cluster: ClusterId,
-    /// Id of the volume that first owned the series. Zero for backups of the cluster's metadata.
+    /// Id of the volume for which this backup series was created. Zero for backups of the cluster's metadata.
     pub volume: VolumeId,
 }
 
@@ -68,12 +69,15 @@ impl FromStr for SeriesId {
     }
 }
 
-/// Id of a run, which is one change to a backup series. Ids sort in the same order as their text form.
+/// Id of a run, which is one change to a volume's backups in a store, such as a backup or a deletion. Ids sort in the
+/// same order as their text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RunId {
-    /// Sequence number: one more than the highest that the run saw when it started.
+    /// Sequence number of this change to a volume's backups: one more than the highest number known when the change
+    /// started.
     pub number: u64,
-    /// Random bytes that distinguish concurrent runs with the same number (BK3).
+    /// Random bytes that keep the id unique when concurrent jobs pick the same `number`, so that they never overwrite
+    /// each other's objects (BK3).
     pub random: [u8; 16],
 }
 
@@ -125,16 +129,16 @@ impl Record for RunId {
     }
 }
 
-/// Identifies an object within the data folder of one run.
+/// Identifies an object among those that one backup run (the uploads up to one commit) has written.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Item {
     Manifest,
-    /// The block map of the section with this number.
+    /// The block map of the volume's 64 GiB section with this number.
     Map(u32),
     Pack(u32),
 }
 
-/// Identifies a manifest, map or pack under a series' `data/` folder.
+/// Identifies a manifest, block map or pack (data object) in the `data/` folder of one volume's backups.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ObjectId {
     pub(crate) run: RunId,

@@ -53,12 +53,14 @@ impl Record for Frame {
     }
 }
 
-/// The index at the end of a pack. Blocks are identified by their index in the volume.
+/// The index at the end of a pack (the object that holds block data). Lists the block hashes and the offsets of the
+/// compressed frames. Blocks are identified by their index in the volume.
 #[derive(PartialEq, Eq, Default)]
 pub(crate) struct PackIndex {
-    /// Index and hash of each block in the pack, in ascending order.
+    /// For each block in the pack (data object), its index in the volume and its hash, in ascending block order.
     pub(crate) hashes: Vec<(u64, u64)>,
-    /// For each frame, the index of its first block and its byte offset in the pack.
+    /// For each frame (group of blocks compressed together), the volume index of its first block and the frame's byte
+    /// offset in the pack object.
     pub(crate) frames: Vec<(u64, u32)>,
 }
 
@@ -89,7 +91,8 @@ impl Record for PackIndex {
     }
 }
 
-/// Verifies a complete pack: decrypts every frame and checks its blocks against the index.
+/// Verifies a complete pack (data object): decrypts every frame of blocks, and checks the blocks against the hashes in
+/// the pack's index.
 pub(crate) fn check(pack: &SealedBytes, key: &StoreKey) -> FormatResult<()> {
     let index = pack.decode_last::<PackIndex>(Kind::PackIndex)?;
     let mut found = PackIndex::default();
@@ -99,8 +102,8 @@ pub(crate) fn check(pack: &SealedBytes, key: &StoreKey) -> FormatResult<()> {
     ensure(found == index, "hashes")
 }
 
-/// Returns the offsets of all frames in a complete pack. If the index is damaged, finds them by following each frame's
-/// length field.
+/// Returns the byte offsets of all frames (compressed groups of blocks) in a complete pack object. If the pack's index
+/// is damaged, finds them by following each frame's length field.
 pub(crate) fn frame_offsets(pack: &SealedBytes, shape: ObjectShape) -> Vec<u32> {
     match pack.decode_last::<PackIndex>(Kind::PackIndex) {
         Ok(index) => index.frames.iter().map(|(_, offset)| *offset).collect(),
@@ -111,7 +114,7 @@ pub(crate) fn frame_offsets(pack: &SealedBytes, shape: ObjectShape) -> Vec<u32> 
     }
 }
 
-/// Builder for a pack. Blocks must be added in ascending order.
+/// Builder for a pack, the object that holds a backup's block data. Blocks must be added in ascending order.
 pub(crate) struct PackWriter<'a> {
     key: &'a StoreKey,
     sealer: Sealer,
@@ -133,8 +136,8 @@ impl<'a> PackWriter<'a> {
         self.index.hashes.len() + self.frame.blocks.len()
     }
 
-    /// Returns whether another block might exceed the pack's limits, allowing for the open frame and the index and
-    /// assuming no compression.
+    /// Returns whether one more block might exceed the pack object's limit on size or block count. The size estimate
+    /// includes the buffered blocks and the trailing index, and assumes no compression.
     pub(crate) fn is_full(&self) -> bool {
         let rest = (FRAME_BLOCKS_MAX + 2) * BLOCK_BYTES + 30 * self.blocks();
         self.blocks() == PACK_BLOCKS_MAX || self.sealer.offset() as usize + rest > PACK_BYTES_MAX

@@ -8,7 +8,8 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
 use super::{FormatResult, Record, ensure};
 
-/// Location of a block in a backup: `ZERO`, `LOST`, or the number under which the section's map lists the block's pack.
+/// Location of a block in a backup: `ZERO`, `LOST` (unreadable at backup time), or a number that identifies, within the
+/// block map, the pack (data object) that holds the block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct BlockLocation(pub(crate) u32);
 
@@ -46,7 +47,8 @@ impl Page {
         }
     }
 
-    /// Extends the page up to block `end` (exclusive), assigning `place` to the new blocks.
+    /// Appends the blocks from the page's current end up to block `end` (exclusive), recording `place` as their
+    /// location in the backup.
     pub(crate) fn extend_to(&mut self, end: u32, place: BlockLocation) {
         match self.extents.last_mut() {
             Some(last) if last.1 == place => last.0.end = end,
@@ -62,7 +64,7 @@ impl Page {
         self.extents[self.extents.partition_point(|extent| extent.0.end <= block)].1
     }
 
-    /// Returns the number of blocks at each location.
+    /// Returns the number of the chunk's blocks at each location: zero, lost, or a particular pack (data object).
     pub(crate) fn counts(&self) -> BTreeMap<BlockLocation, u32> {
         let mut counts = BTreeMap::new();
         for (blocks, place) in &self.extents {

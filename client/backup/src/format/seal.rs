@@ -16,8 +16,8 @@ const TRAILER_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 const ZSTD_LEVEL: i32 = 3;
 
-/// Type of an encrypted part. The cipher authenticates the type, so that one kind of part cannot be substituted for
-/// another.
+/// Type of a part, one separately encrypted piece of a stored object. The cipher authenticates the type, so that one
+/// kind of part cannot be substituted for another.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     Frame = 1,
@@ -51,8 +51,8 @@ pub(crate) fn decompress(packed: &[u8]) -> FormatResult<Vec<u8>> {
         .map_err(|_| invalid("zstd"))
 }
 
-/// The encryption key of one object. It is derived from the object's name, which is never reused (BK3), so a part's
-/// offset is a unique nonce.
+/// The encryption key of one stored object. It is derived from the object's name, which is never reused (BK3). Each
+/// object thus has its own key, and the byte offset of each encrypted part can serve as a unique nonce.
 pub(crate) struct ObjectKey(pub(super) Box<LessSafeKey>);
 
 fn nonce(offset: u32) -> Nonce {
@@ -61,7 +61,7 @@ fn nonce(offset: u32) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// Builder that encrypts parts and appends them to a new object.
+/// Builder for a stored object, which consists of separately encrypted parts followed by a trailer.
 pub(crate) struct Sealer {
     key: ObjectKey,
     bytes: Vec<u8>,
@@ -72,12 +72,13 @@ impl Sealer {
         Sealer { key, bytes: Vec::new() }
     }
 
-    /// Returns the byte offset at which the next part will start.
+    /// Returns the byte offset in the object at which the next encrypted part will start.
     pub(crate) fn offset(&self) -> u32 {
         self.bytes.len() as u32
     }
 
-    /// Encrypts and appends an already compressed part. Returns its offset.
+    /// Encrypts the already compressed bytes `packed`, and appends them to the object as one part. Returns the part's
+    /// byte offset.
     pub(crate) fn add(&mut self, kind: Kind, packed: &[u8]) -> u32 {
         let offset = self.offset();
         // Grow in powers of two, so that a pack's buffer never exceeds the pack size limit.
@@ -95,7 +96,8 @@ impl Sealer {
         offset
     }
 
-    /// Appends the last part and the trailer, and returns the finished object.
+    /// Appends `last` as the object's final encrypted part, then the trailer that points to it. Returns the finished
+    /// object.
     pub(crate) fn finish<R: Record>(mut self, kind: Kind, last: &R) -> Bytes {
         let plain = last.encode();
         assert_eq!(
@@ -133,7 +135,8 @@ impl SealedBytes {
             .filter(|part| part.len() > TAG_BYTES)
     }
 
-    /// Returns the offset just past the part that starts at `offset`.
+    /// Returns the byte offset just past the object's encrypted part that starts at `offset`, or `None` if that part is
+    /// malformed or incomplete.
     pub(crate) fn part_end(&self, offset: u32) -> Option<u32> {
         offset.checked_add(4 + self.ciphertext(offset)?.len() as u32)
     }
@@ -150,7 +153,7 @@ impl SealedBytes {
         Ok(part)
     }
 
-    /// Decodes the object's last part, which the trailer points to.
+    /// Decrypts and decodes the record in the object's last part, whose offset is stored in the object's trailer.
     pub(crate) fn decode_last<R: Record>(&self, kind: Kind) -> FormatResult<R> {
         let trailer = self
             .bytes

@@ -25,7 +25,8 @@ const RUN: RunId = RunId {
     random: [7; 16],
 };
 
-/// Returns well-formed seed inputs for [`jobs`]: one object part of each kind.
+/// Returns well-formed seed inputs for the fuzz target [`jobs`]: one encoded record of each kind (catalog, manifest and
+/// so on).
 pub fn parts() -> Vec<Vec<u8>> {
     Forger::new(&[]).parts
 }
@@ -94,8 +95,8 @@ pub fn decode(input: &[u8]) {
     }
 }
 
-/// Runs every kind of job on a store in which one object part is replaced by `input`. Returns whether all jobs
-/// succeeded.
+/// Fuzz target: runs every kind of job on a backup store in which one record (such as the catalog or the manifest) is
+/// replaced by `input`. Returns whether all jobs succeeded.
 pub fn jobs(input: &[u8]) -> bool {
     let store = Forger::new(input).store;
     let progress = Progress::default();
@@ -145,7 +146,8 @@ impl Record for RawRecord {
     }
 }
 
-/// Builds a backup by hand, substituting the fuzz input for the object part of the same kind.
+/// Builds a backup store by hand for fuzzing. One record (such as the catalog or the manifest), selected by the first
+/// byte of the fuzz input, is replaced by the rest of the input.
 struct Forger<'a> {
     input: &'a [u8],
     store: Store,

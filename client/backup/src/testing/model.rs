@@ -20,10 +20,11 @@ use crate::{BackupRequest, Catalog, ErrorKind, Progress, Result, Retention, RunI
 const STEPS: usize = 1200;
 const JOBS_MAX: usize = 4;
 const HOUR_MS: u64 = 3_600_000;
-/// The block indexes that guests write to. They span three chunks in two sections.
+/// The block indexes that guests write to. They span three chunks in two 64 GiB sections of the volume, so that more
+/// than one block map is exercised.
 const BLOCKS: [u64; 5] = [0, 1, 20_000, 20_002, SECTION_BYTES / BLOCK];
 
-/// An invariant violation found by a randomized walk.
+/// An invariant violation found by one seeded execution (a walk) of the randomized backup test.
 #[derive(Debug)]
 pub struct Violation {
     /// Description of the violation.
@@ -32,8 +33,8 @@ pub struct Violation {
     pub trace: Vec<String>,
 }
 
-/// Runs one randomized walk for `seed`, with the bug `planted` injected. Returns the number of backups that were
-/// confirmed.
+/// Runs the randomized backup test once for `seed`, with the bug `planted` injected. Returns the number of backups that
+/// completed successfully, or the first invariant violation.
 pub fn walk(seed: u64, planted: Planted) -> Result<u64, Violation> {
     let mut world = Model::new(seed, planted);
     match (0..STEPS).try_for_each(|_| world.step()).and_then(|()| world.end()) {
@@ -88,17 +89,19 @@ struct History {
     volumes: BTreeMap<u64, Volume>,
     snapshots: BTreeMap<Uuid, Volume>,
     last_request: Option<BackupRequest>,
-    /// Volumes that were confirmed as owner of the series. `deposed` holds those that a later owner has replaced.
+    /// Ids of the volumes that have become owner of the backup history, and thus allowed to add backups. `deposed`
+    /// holds the ids of those that a later owner has replaced.
     owners: BTreeSet<u64>,
     deposed: BTreeSet<u64>,
     /// Names of backups that were reported as complete. `delete_requested` holds those whose deletion was requested.
     reported: BTreeSet<String>,
     delete_requested: BTreeSet<String>,
-    /// The latest catalog. `replaced` holds earlier ones, with the time at which each was replaced.
+    /// The latest catalog (list of backups) in the store. `replaced` holds earlier catalogs, with the time at which
+    /// each was replaced.
     latest_catalog: Catalog,
     replaced: Vec<(Catalog, u64)>,
-    /// Names of all objects at the last check. `restored` holds, for each checked backup, the objects that its restore
-    /// read.
+    /// Names of all objects in the store at the last invariant check. `restored` holds, for each checked backup, the
+    /// objects that its restore read.
     names: Vec<String>,
     restored: BTreeMap<RunId, Vec<String>>,
 }
@@ -426,8 +429,8 @@ impl Model {
         Ok(())
     }
 
-    /// Final checks without faults: a backup must succeed, a sweep must leave no garbage, and a subsequent loss of the
-    /// log must be detected.
+    /// Final checks without faults: a backup must succeed, garbage collection must leave no unneeded objects, and the
+    /// next backup must detect it if the store's change log is then deleted.
     fn end(&mut self) -> Verdict {
         self.jobs.clear();
         self.memory.bucket().faults.clear();

@@ -16,7 +16,8 @@ use crate::{
     Source, Store, Uuid, VolumeInfo,
 };
 
-/// Content number and write version of each written block, keyed by block index.
+/// The written blocks of a test volume, by block index. Each has a number from which its bytes are generated, and the
+/// version of the write that set it.
 type Blocks = Arc<BTreeMap<u64, (u64, u64)>>;
 
 /// An in-memory volume for tests. Calling `clone` takes a snapshot.
@@ -26,7 +27,8 @@ pub struct Volume {
     pub id: u64,
     /// Size of the volume in bytes.
     pub size: u64,
-    /// The volume's only bookmark, if any: a snapshot id and the blocks at that time.
+    /// The volume's only bookmark (the point since which changed blocks can be listed), if any: a snapshot id and the
+    /// blocks at that time.
     pub bookmark: Option<(Uuid, Blocks)>,
     /// Indexes of the blocks whose reads fail as if they were damaged in the cluster.
     pub unreadable: BTreeSet<u64>,
@@ -35,8 +37,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Lowest content number that expands to pseudo-random bytes. Lower numbers fill the block with their own eight
-    /// bytes, and 0 means a discard.
+    /// Lowest `content` value for which `write` fills a block with pseudo-random bytes. Lower values fill the block by
+    /// repeating their own eight bytes, and 0 means a discard.
     pub const RANDOM: u64 = 1 << 32;
 
     /// Creates an empty volume of `size` bytes, with id 1.
@@ -48,7 +50,7 @@ impl Volume {
         }
     }
 
-    /// Sets each of `blocks` to the content number `content`.
+    /// Overwrites each of `blocks` with bytes generated from the number `content`; 0 discards them. See `RANDOM`.
     pub fn write(&mut self, blocks: impl IntoIterator<Item = u64>, content: u64) {
         self.version += 1;
         Arc::make_mut(&mut self.blocks).extend(blocks.into_iter().map(|block| (block, (content, self.version))));
@@ -59,12 +61,14 @@ impl Volume {
         (self.size, self.blocks) = (snapshot.size, snapshot.blocks.clone());
     }
 
-    /// Replaces the volume's bookmark with `snapshot`, under the id `id`.
+    /// Makes `snapshot` the volume's only bookmark (the point since which changed blocks can be listed), under the id
+    /// `id`.
     pub fn mark(&mut self, id: Uuid, snapshot: &Volume) {
         self.bookmark = Some((id, snapshot.blocks.clone()));
     }
 
-    /// Builds a request for a backup of this volume named `bNUMBER`, in the series of volume 1.
+    /// Builds a request for a backup of this volume, named `b` followed by `number`. The backup always goes into the
+    /// backup history (series) that was created for volume 1.
     pub fn request(&self, number: u64) -> BackupRequest {
         BackupRequest {
             series: SeriesId {

@@ -56,8 +56,8 @@ impl Directory {
         })
     }
 
-    /// Fails if the directory is no longer mounted. Under an empty mount point, puts would fill the wrong disk and all
-    /// packs would appear lost.
+    /// Fails if the store's directory is no longer mounted. Under an empty mount point, puts would fill the wrong disk
+    /// and all backup data would appear lost.
     async fn check_mounted(&self) -> Result<()> {
         let exists = self.checked(tokio::fs::try_exists(&self.mount_marker).await)?;
         exists.then_some(()).ok_or_else(|| missing(&self.root))
@@ -116,8 +116,8 @@ impl ObjectStore for Directory {
     }
 
     /// Lists objects, repeating the directory walk until two walks agree. Directories are not read in name order, so a
-    /// single walk can miss both a new catalog and the old one that a sweep deletes concurrently. Packs are never
-    /// replaced, so one walk suffices under `data/`.
+    /// single walk can miss both a new catalog (list of backups) and the old one that garbage collection deletes
+    /// concurrently. Data objects are never replaced in this way, so one walk suffices under `data/`.
     async fn list(&self, prefix: &str, after: Option<&str>) -> Result<Listing> {
         self.link.begin(Transfer::None).await;
         let mut last = self.walk(prefix, after).await?;
@@ -163,9 +163,9 @@ pub(crate) fn object(name: &str, meta: &ObjectMeta) -> Object {
     }
 }
 
-/// Deletes old temporary files under a series' directory. A put writes `NAME#1` and then renames it; if the put is
-/// killed, that file remains, and listings hide it from the sweep. Deleting such a file too early only makes its put
-/// fail.
+/// Deletes old temporary files under `series`, the directory of one volume's backups. A put writes `NAME#1` and then
+/// renames it; if the put is killed, that file remains, and garbage collection never sees it because listings omit it.
+/// Deleting such a file too early only makes its put fail.
 pub(crate) async fn delete_leftovers(series: PathBuf) -> Result<()> {
     let mut folders = vec![series];
     while let Some(folder) = folders.pop() {

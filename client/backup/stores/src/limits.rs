@@ -11,7 +11,8 @@ pub(crate) const EXPECTED_RATE: u64 = 1 << 20;
 /// Maximum size in bytes assumed for a get when computing its timeout, because gets often request more than the object
 /// holds.
 pub(crate) const EXPECTED_BYTES_MAX: u64 = 16 << 20;
-/// Maximum number of times that the assumed transfer rate is halved. Each timeout halves it once.
+/// Maximum number of times that the transfer rate assumed for computing request timeouts is halved. Each request that
+/// times out halves it once, which lengthens later timeouts.
 pub(crate) const HALVINGS_MAX: u32 = 5;
 /// Lowest allowed value of a store's `rate` setting, in bytes per second.
 pub(crate) const RATE_MIN: u64 = 16 << 10;
@@ -46,10 +47,11 @@ pub(crate) const LEFTOVER_AGE: Duration = Duration::from_secs(DAY_S);
 
 /// Interval at which the retention locks on a store's objects are extended.
 pub(crate) const LOCK_PERIOD: Duration = Duration::from_secs(7 * DAY_S);
-/// Extra time added to each retention lock, because the sweep that extends the locks may run this long after a
-/// `LOCK_PERIOD` has begun.
+/// Extra time added to each object's retention lock, because the garbage collection job that extends the locks may run
+/// up to this much later than the start of a `LOCK_PERIOD`.
 pub(crate) const LOCK_MARGIN: Duration = Duration::from_secs(DAY_S);
-/// Maximum expected time between an object's upload and the first catalog that references it.
+/// Maximum expected time between an object's upload and the commit of the backup that references it. Until that commit,
+/// the weekly extension of retention locks misses the object, so its initial lock allows for this delay.
 pub(crate) const COMMIT_MARGIN: Duration = Duration::from_secs(3600);
 /// Maximum value of a store's `lock` setting. A retention lock set by mistake cannot be shortened.
 pub(crate) const LOCK_MAX: Duration = Duration::from_secs(3660 * DAY_S);

@@ -38,9 +38,11 @@ pub(crate) struct Link {
 #[derive(Debug, Default)]
 struct State {
     traffic: Traffic,
-    /// Earliest time for the next transfer: when the rate limit has covered all bytes so far.
+    /// Earliest time at which the next transfer may start without exceeding the rate limit, given the bytes of all
+    /// earlier transfers.
     next_transfer_at: Option<Instant>,
-    /// Number of times that the assumed transfer rate is currently halved because of timeouts.
+    /// Number of times that the transfer rate assumed for computing request timeouts is currently halved, because
+    /// earlier requests timed out.
     halvings: u32,
     has_succeeded: bool,
 }
@@ -118,8 +120,8 @@ impl Link {
         Some(turn)
     }
 
-    /// Returns the timeout for a request. It grows with the request's size, because with a fixed timeout a pack could
-    /// never cross a slow link.
+    /// Returns the timeout for a request. It grows with the request's size, because with a fixed timeout a large object
+    /// could never cross a slow link.
     fn time_limit(&self, load: Transfer) -> Duration {
         let bytes = match load {
             Transfer::None => 0,
@@ -133,8 +135,8 @@ impl Link {
             )
     }
 
-    /// Adjusts the assumed transfer rate after a request: halves it on a timeout, and doubles it again after a fast,
-    /// large put. Gets do not count as fast, because they may have returned little data.
+    /// Adjusts the transfer rate assumed for computing timeouts, after a request: halves it on a timeout, and doubles
+    /// it again after a fast, large put. Gets do not count as fast, because they may have returned little data.
     fn adapt_rate(&self, load: Transfer, limit: Duration, took: Duration) {
         let mut state = self.state();
         if took >= limit {

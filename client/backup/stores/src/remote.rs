@@ -19,7 +19,8 @@ use crate::settings::{Settings, StoreLocation};
 pub struct Remote {
     settings: Arc<Settings>,
     link: Arc<Link>,
-    /// Time, in Unix milliseconds, up to which this process has extended all retention locks.
+    /// Expiry time, in Unix milliseconds, to which this process last extended the retention locks of all needed
+    /// objects. Zero if it has not done so yet.
     extended_unix_ms: Arc<AtomicU64>,
 }
 
@@ -85,11 +86,12 @@ impl Remote {
         store.rekey(&HostKeys { keks, only: None }, kek).await
     }
 
-    /// Performs periodic maintenance; call this with every sweep. Extends the retention locks once a week (BK15), and
-    /// deletes abandoned temporary files in a directory store.
+    /// Performs periodic maintenance; call this with every garbage collection. Extends the retention locks of needed
+    /// objects once a week (BK15), and deletes abandoned temporary files in a directory store.
     ///
     /// # Errors
-    /// Returns the first failure. A damaged series does not stop the others, and the next call tries again.
+    /// Returns the first failure. Damage in one volume's backups does not stop the work on the others, and the next
+    /// call tries again.
     pub async fn maintain(&self, store: &Store) -> Result<()> {
         if let StoreLocation::Directory(root) = self.settings.location()? {
             for series in store.series().await? {
@@ -134,8 +136,8 @@ impl Remote {
     }
 }
 
-/// Fails if the bucket still has old versions of a deleted store. `--as-of` reads the oldest version of the marker
-/// object, so it would never find a second store in the same location.
+/// Fails if the bucket still has old object versions of a deleted store. A point-in-time restore (`--as-of`) reads the
+/// oldest version of the store's marker object, so it would never find a second store in the same location.
 async fn check_never_used(objects: &dyn ObjectStore) -> Result<()> {
     let oldest = match objects.oldest_versions().await {
         Ok(Some(oldest)) => oldest,

@@ -25,7 +25,7 @@ pub struct Settings {
     pub kek: String,
     /// Bandwidth limit in bytes per second, for uploads and downloads combined. `None` means unlimited.
     pub rate: Option<u64>,
-    /// Grace period for which the sweep keeps objects that no backup needs any more (BK10).
+    /// Grace period for which garbage collection keeps objects that no backup needs any more (BK10).
     pub grace: Duration,
     /// Time for which objects stay under S3 object lock after they were last needed (BK15). `None` disables locking.
     pub lock: Option<Duration>,

@@ -1,5 +1,5 @@
-//! `cairn attach` and `cairn detach`: make this host's export create or remove a vhost-user socket or a block device
-//! for a volume.
+//! `cairn attach` and `cairn detach`: request this host's export (the process that serves volumes to VMs) to create or
+//! remove a vhost-user socket or a block device for a volume.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -109,8 +109,9 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     })
 }
 
-/// Makes this host's export create the vhost-user socket of a new volume immediately, so that the next command can
-/// hot-plug it. Does nothing unless the export is configured for libvirt.
+/// Requests this host's export process to create the vhost-user socket for the newly created `volume` immediately, so
+/// that the user's next command can hot-plug the disk into a VM. Does nothing unless the export is configured for
+/// libvirt.
 pub(super) async fn create_socket_now(global: &Global, volume: &str) {
     let export = command_config(global).ok().and_then(|config| config.export);
     if let Some(dir) = export.filter(|export| export.libvirt).and_then(|export| export.dir) {

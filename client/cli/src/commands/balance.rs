@@ -75,8 +75,8 @@ fn describe(balance: &Balance) -> String {
     }
 }
 
-/// Adds rows to `table` with each pool's writable space and rebalancing status. The status of a balanced pool is shown
-/// only if `if_balanced_too` is set.
+/// Adds rows to `table` with the writable space and rebalancing status of each pool (the devices of one storage medium,
+/// such as SSD). The status of a pool that is already balanced is shown only if `if_balanced_too` is set.
 pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool) {
     for pool in pools {
         let medium = match pools.len() {
@@ -101,8 +101,8 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
     }
 }
 
-/// Prints a note or warning to stderr if `volume` could not be filled completely should all volumes fill up. Prints
-/// nothing with `--json`.
+/// Warns about thin provisioning: prints a message to stderr if `volume`'s share of the cluster's capacity would be
+/// less than its size once all volumes are fully written. Prints nothing with `--json`.
 pub(crate) fn print_coverage(global: &Global, volume: &Volume) {
     let Some(coverage) = volume
         .coverage

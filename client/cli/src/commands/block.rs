@@ -17,7 +17,8 @@ use crate::args::Global;
 use crate::context::command_config;
 use crate::output::{self, Table};
 
-/// Runtime directory of the export that `cairn-block.service` runs.
+/// Runtime directory of the export process that the systemd unit `cairn-block.service` runs to serve volumes as kernel
+/// block devices.
 pub(crate) const SERVICE_DIR: &str = "/run/cairn-block";
 const FOR_SOCKETS: [&str; 3] = ["vhost_user", "libvirt", "guest"];
 
@@ -100,8 +101,8 @@ pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
     output::show(global.json, &record, || format!("removed {}\n", path.display())).map(|()| true)
 }
 
-/// Returns the directory of the export that serves block devices: the configured export if it has `block_devices` set,
-/// otherwise `SERVICE_DIR` if that exists.
+/// Returns the runtime directory of the export process that serves kernel block devices on this host: the directory in
+/// the configuration's export section if that has `block_devices` set, otherwise `SERVICE_DIR` if it exists.
 pub(crate) fn configured_dir(config: &Config) -> Option<PathBuf> {
     let own = config.export.as_ref().filter(|it| it.block_devices);
     own.and_then(|it| it.dir.clone())

@@ -65,7 +65,8 @@ fn slow(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     })
 }
 
-/// Column headings for the stages of I/O latency, in the order returned by [`stages_us`].
+/// Column headings for the components of an I/O request's latency (rate limiting, client, network and so on), in the
+/// order returned by [`stages_us`].
 pub(super) const STAGES: [&str; 6] = ["LIMIT", "CLIENT", "NETWORK", "QUEUE", "DEVICE", "FLUSH"];
 
 pub(super) fn stages_us(stages: Option<admin::Stages>) -> [u64; 6] {

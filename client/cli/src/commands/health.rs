@@ -32,8 +32,8 @@ fn activity(repair: &Repair) -> String {
     }
 }
 
-/// Renders a "repairs" table and a "moves" table for `volumes`, each with at most `lines_max` rows. Empty tables are
-/// omitted.
+/// Renders two tables of the replica copies pending for `volumes`: "repairs" (restoring redundancy) and "moves"
+/// (relocating replicas to other devices). Each has at most `lines_max` rows, and an empty table is omitted.
 pub(super) fn tables(volumes: &[VolumeHealth], lines_max: usize) -> String {
     let both = [("repairs", false), ("moves", true)].map(|(title, moving)| (title, table(volumes, moving, lines_max)));
     let titled = both

@@ -1,5 +1,6 @@
-//! `cairn volume limit`: shows and sets a volume's QoS limits (IOPS, bandwidth, burst, weight). Profiles and tenants
-//! reuse these options for their default limits.
+//! `cairn volume limit`: shows and sets a volume's QoS limits (IOPS, bandwidth, burst, and the weight that sets its
+//! share of a busy device). `cairn profile` and `cairn tenant` reuse these options to set default limits for their
+//! volumes.
 
 use cairn_api::admin::*;
 use cairn_api::{Json, MetaClient};
@@ -84,8 +85,8 @@ pub(super) fn text(limits: Option<Limits>) -> String {
     Qos::from(limits.unwrap_or_default()).to_string()
 }
 
-/// Formats the effective QoS limits of `volume`. If inherited defaults contribute, also shows the limits set on the
-/// volume itself.
+/// Formats the effective QoS limits of `volume`. If some of them are defaults inherited from the volume's profile or
+/// tenant, also shows the limits set on the volume itself.
 pub(super) fn of_volume(volume: &Volume) -> String {
     match volume.limits == volume.own_limits {
         true => text(volume.limits),

@@ -117,8 +117,8 @@ impl Server {
         })
     }
 
-    /// Saves `credential`, which holds the new cluster key, to `path` and then initialises the server's data directory.
-    /// Fails if `path` already exists.
+    /// Saves `credential`, which holds the new cluster's root signing key, to `path`, and then writes the initial state
+    /// `bootstrap` to the metadata server's data directory. Fails if `path` already exists.
     pub(super) fn store(&self, bootstrap: Bootstrap, credential: &Credential, path: &Path) -> Result<(), Failure> {
         if path.symlink_metadata().is_ok() {
             let what = format!("{} exists already, and may hold the key of a cluster", path.display());

@@ -67,8 +67,9 @@ fn call<T>(
     block_on(request(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
 }
 
-/// Runs the destructive request `request` after user confirmation. Unless `yes` is set, first checks with a dry run that
-/// the metadata servers would accept the request, and then prompts the user with `prompt`.
+/// Runs the destructive admin request `request` after user confirmation. Unless `yes` is set, first checks with a dry
+/// run that the metadata servers would accept the request, and then prompts the user with `prompt`. `doing` names the
+/// action in error messages.
 async fn run_confirmed<T>(
     meta: &MetaClient,
     doing: &str,

@@ -37,8 +37,8 @@ pub(crate) enum HealthCommand {
     },
 }
 
-/// Parses `CODE` or `CODE:SUBJECT`. Validating the code is left to the metadata leader, which may know more problem
-/// codes than this binary.
+/// Parses a health problem argument, `CODE` or `CODE:SUBJECT` (such as `node-down:host-2`), into code and subject.
+/// Validating the code is left to the metadata leader, which may know more problem codes than this binary.
 fn parse(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once(':') {
         None => Ok((text.into(), String::new())),

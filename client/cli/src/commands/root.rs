@@ -41,7 +41,8 @@ pub(crate) struct RotateRoot {
     pub(crate) without: Vec<String>,
 }
 
-/// Returns a one-line status of the root key rotation: the current step and what it is waiting for.
+/// Returns a one-line status of the rotation of the cluster's root signing key: the current step and what that step is
+/// waiting for.
 pub(super) fn progress(rotation: &admin::RootRotation) -> String {
     let next = match &rotation.missing[..] {
         [] => "`cairn access rotate-root --finish`".to_string(),
@@ -61,8 +62,9 @@ impl AccessSession {
         }
     }
 
-    /// Starts a root key rotation. Writes the metadata servers' new credential files to `dir` before announcing the new
-    /// root, so that the cluster never waits for a key that was not saved.
+    /// Starts rotating the cluster's root signing key. Writes credential files with the new private key to `dir`, one
+    /// per metadata server, before registering its public key with the cluster, so that the rotation never depends on a
+    /// key that was not saved.
     async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
         let failed = || self.map_error("replace the root".to_string());
         let all = self.meta.all_principals().await.map_err(failed())?;
@@ -187,8 +189,8 @@ impl AccessSession {
         })
     }
 
-    /// Updates the caller's credential file to the current step of the root key rotation, and reports this to the
-    /// metadata servers. Returns whether the file changed.
+    /// Updates the certificate and trusted root keys in the caller's credential file to match the current step of the
+    /// root key rotation, and reports this progress to the metadata servers. Returns whether the file changed.
     async fn refresh_file(&self) -> Result<bool, Failure> {
         let identity = self.meta.identity();
         let failed = || self.map_error("refresh the credential".to_string());

@@ -125,8 +125,8 @@ fn find(global: &Global, name: &str, volume: Option<&str>) -> Result<Option<Sche
         .find(|it| it.name == name && it.volume.is_some() == volume.is_some()))
 }
 
-/// Fails if the existing schedule `name` makes backups. This keeps a user who edits the schedule and forgets `--to`
-/// from accidentally disabling its backups.
+/// Fails if the existing schedule `name` makes backups. Called when a schedule is set without `--to STORE`, which would
+/// otherwise silently turn a backup schedule into one that only takes snapshots.
 fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> Result<(), Failure> {
     find(global, name, volume)?
         .and_then(|it| it.store)
@@ -141,8 +141,9 @@ fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> 
         })
 }
 
-/// Sets and removes schedules on `volume`. If `volume` is `None` or names the metadata, changes the cluster-wide
-/// schedules (for labels and metadata backups) instead.
+/// Adds or replaces the snapshot or backup schedules in `set`, and removes those named in `remove`, on `volume`. If
+/// `volume` is `None` or the reserved name for the cluster's metadata, changes the cluster-wide schedules instead:
+/// those that select volumes by label or back up the metadata.
 fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec<String>) -> Result<(), Failure> {
     let volume = volume.filter(|name| *name != cairn_api::names::METADATA);
     call(global, "change the schedule", async |meta| match volume {

@@ -143,8 +143,9 @@ fn summary(status: &ClusterStatus) -> Table {
     table
 }
 
-/// Summarises volume health in one line. The status may list only some of the unhealthy volumes, but its group counts
-/// cover all volumes.
+/// Summarises the health of all volumes in one line. The list of unhealthy volumes in `status` may be truncated, in
+/// which case counts derived from it are prefixed with "at least". The counts of replica groups always cover all
+/// volumes.
 fn volumes(status: &ClusterStatus) -> String {
     let mut text = status.volumes.to_string();
     let is_complete = status.unhealthy.len() as u64 == status.volumes_unhealthy;

@@ -1,4 +1,5 @@
-//! `cairn store`: initialises, lists, forgets and rekeys backup stores, the locations where backups are kept.
+//! `cairn store`: manages backup stores, the directories or S3 buckets where backups are kept. Initialises and lists
+//! stores, removes them from the cluster's records (`forget`), and changes their key-encryption key (`rekey`).
 
 use cairn_api::Json;
 use cairn_api::admin::{ForgetStoreRequest, ListStoresRequest, Stores};

@@ -44,7 +44,8 @@ struct Summary {
     unix_ms: u64,
     processes: BTreeSet<String>,
     missing: Vec<String>,
-    /// First name given in `--only` that matches no node, export or mover.
+    /// First name given in `--only` that matches no storage node, export or mover (backup worker) in the cluster. If
+    /// set, the command fails with a not-found error.
     #[serde(skip)]
     unknown: Option<String>,
 }
@@ -124,8 +125,8 @@ impl Bundle<'_> {
         Ok(self.summary)
     }
 
-    /// Adds the metadata leader's lists (events, volumes, nodes, …) to the bundle; [`Json`] omits secret keys. Returns
-    /// the processes to collect diagnostics from.
+    /// Adds the metadata leader's lists (events, volumes, nodes, …) to the support bundle; [`Json`] omits secret keys.
+    /// Returns the names of the processes to collect diagnostics from, restricted to `only` unless that is empty.
     async fn add_lists(&mut self, meta: &MetaClient, only: &[String]) -> io::Result<Vec<String>> {
         macro_rules! add {
             ($name:literal, $call:expr) => {{

@@ -128,8 +128,8 @@ async fn wait(meta: &MetaClient, args: &WaitArgs, is_quiet: bool) -> Result<Rest
     }
 }
 
-/// Renders the processes in the recommended restart order. The leader is the last of the metadata servers, so that
-/// leadership changes only once.
+/// Renders a table of the cluster's processes in the recommended order for a rolling restart. The metadata leader comes
+/// last among the metadata servers, so that leadership changes only once.
 fn table(processes: &[UpgradeProcess]) -> String {
     let kinds = ["meta/", "node/", "export/", "mover/", "client/"];
     let mut processes = Vec::from_iter(processes);

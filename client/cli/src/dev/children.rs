@@ -32,7 +32,8 @@ use crate::serve::args::Socket;
 /// Name of a storage node's device file, inside the node's data directory.
 const DEVICE_FILE: &str = "device-1";
 
-/// Settings other than ports that `cairn dev` writes into the configuration files of its child processes.
+/// Settings that `cairn dev` writes into the configuration files of its child processes. Ports are not included: they
+/// come from `DevState`.
 #[derive(Clone, Debug)]
 pub(crate) struct ChildSettings {
     /// Size of newly created device files. Existing files keep their size.
@@ -51,8 +52,8 @@ pub(crate) struct ChildSettings {
     pub(crate) log: Option<String>,
 }
 
-/// Writes the configuration file of each process in `parts`. If `parts` includes the export, also writes the
-/// `cairn.toml` that administration commands use.
+/// Writes the configuration file of each child process in `parts`. If `parts` includes the export process, also writes
+/// the `cairn.toml` that administration commands use.
 pub(crate) fn write_configs(
     layout: &Layout,
     memory: &DevState,

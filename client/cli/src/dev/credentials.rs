@@ -11,8 +11,8 @@ use super::layout::{ChildId, Layout};
 use super::state::DevState;
 use crate::serve::meta::failure;
 
-/// Name of the development cluster's principal that has all rights. Administration commands and the metadata servers
-/// use its credential file.
+/// Name of the development cluster's principal (authenticated identity) that has all rights. Administration commands
+/// and the metadata servers use its credential file.
 pub(crate) const OPERATOR: &str = "operator";
 
 pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
@@ -22,7 +22,7 @@ pub(super) const PRINCIPALS: [(&str, &[Role]); 4] = [
     ("mover", &[Role::Mover]),
 ];
 
-/// Returns the name of the principal whose credential the process `part` runs with.
+/// Returns the name of the principal (authenticated identity) whose credential file the child process `part` uses.
 pub(crate) fn principal(part: ChildId) -> &'static str {
     match part {
         ChildId::Meta(_) => OPERATOR,

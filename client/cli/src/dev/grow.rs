@@ -71,7 +71,8 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
     })
 }
 
-/// Deletes the file that requests more storage nodes, if it exists.
+/// Cancels a pending request to add storage nodes to a running `cairn dev` cluster, by deleting the request file if it
+/// exists.
 pub(super) fn withdraw(layout: &Layout) {
     let _ = fs::remove_file(layout.growth());
 }

@@ -25,7 +25,7 @@ pub(crate) enum ChildId {
     Node(u32),
     /// The export process, which serves all volumes to guests.
     Export,
-    /// The mover process, which runs backup jobs.
+    /// The mover: the worker process that runs backup and restore jobs.
     Mover,
 }
 
@@ -130,8 +130,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Grants search (execute) permission on the socket directory to the users whom `access` allows to use the sockets.
-    /// Secrets and subdirectories remain inaccessible to them.
+    /// Grants search (execute) permission on the socket directory to the group or other users that `access` allows to
+    /// connect to the export's sockets. Key files and subdirectories in that directory remain inaccessible to them.
     pub(crate) fn grant_socket_access(&self, access: SocketAccess) -> Result<(), Failure> {
         // Turn the socket's group and other write bits into the matching search bits for the directory.
         let search = (access.mode & 0o022) >> 1;
@@ -179,7 +179,7 @@ impl Layout {
         self.socket_dir.join("nbd.sock")
     }
 
-    /// Returns the path of the credential file of the principal `name`.
+    /// Returns the path of the credential file of the identity `name`, such as `operator` or `node`.
     pub(crate) fn credential(&self, name: &str) -> PathBuf {
         self.sub(&format!("{name}.cairn"))
     }
@@ -277,8 +277,8 @@ fn percent_encoded(path: &OsStr) -> String {
 }
 
 /// Rejects a directory that is a symbolic link, or that another user owns or can write to. This prevents the following
-/// attack: 1. Another user creates /tmp/cairn, containing a link named `operator.cairn`. 2. The cluster key is written
-/// to that user's file, or a file of the current user is overwritten.
+/// attack: 1. Another user creates /tmp/cairn, containing a link named `operator.cairn`. 2. `cairn dev` writes the
+/// cluster's private key through that link, which leaks the key to that user or overwrites a file of the current user.
 fn check_private(dir: &Path) -> Result<(), Failure> {
     let found = fs::symlink_metadata(dir)
         .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;

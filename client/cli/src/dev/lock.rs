@@ -20,7 +20,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct DirLock {
     _file: File,
-    /// A lock on the sockets' directory in /tmp. Without it systemd-tmpfiles would delete the sockets after ten days.
+    /// Shared `flock` on the socket directory, if that is a separate directory in /tmp. Without the lock,
+    /// systemd-tmpfiles would delete the sockets after ten days.
     _socket_dir: Option<File>,
 }
 

@@ -1,5 +1,5 @@
-//! `cairn dev`: runs a complete cluster on the local machine. Each *part* (metadata server, storage node, export or
-//! mover) is a child process running this same binary.
+//! `cairn dev`: runs a complete cluster on the local machine. Each metadata server, storage node, export and mover
+//! (backup worker) is a child process running this same binary. Variables call such a process a `part`.
 //!
 //! Stdout carries only the lines that scripts rely on (`ready …`, `cluster ready`). Everything else goes to stderr.
 //!
@@ -63,8 +63,8 @@ macro_rules! say {
 }
 use say;
 
-/// Returns whether `credential` is the path of the operator credential of a `cairn dev` cluster. All processes of such
-/// a cluster can read that file anyway.
+/// Returns whether `credential` is the path of the operator credential file inside the directory of a `cairn dev`
+/// cluster. Such a file needs no protection from that cluster's server processes, because they can all read it anyway.
 pub(crate) fn owns(credential: &std::path::Path) -> bool {
     let path = std::path::absolute(credential).unwrap_or_default();
     Layout::new(path.parent()).is_ok_and(|it| it.credential(credentials::OPERATOR) == path && it.lock().exists())
@@ -144,8 +144,8 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     })
 }
 
-/// Creates the backup store and its key. Call only for a new cluster, so that a fresh empty store cannot mask the loss
-/// of the old one (BK9).
+/// Creates the development cluster's backup store and its encryption key. Call only for a new cluster: if an existing
+/// cluster's store has disappeared, recreating it empty would hide the loss of its backups (rule BK9).
 async fn create_store(layout: &Layout) -> Result<(), Failure> {
     let config = Config::load(&layout.config())?;
     let settings = config.store(STORE)?;
@@ -342,9 +342,9 @@ impl Cluster<'_> {
         }
     }
 
-    /// Handles the unexpected exit of a child process: schedules a restart with `--supervise`, otherwise prints how to
-    /// restart it. `progress` is `Some` during startup, where an exit that keeps the cluster from becoming ready is an
-    /// error.
+    /// Handles the unexpected exit of a child process: schedules a restart if `--supervise` is set, otherwise prints
+    /// the command that restarts it. `progress` is `Some` during startup, when this returns an error if the cluster
+    /// cannot become ready without that process.
     fn handle_exit(&mut self, ended: &ChildExit, progress: Option<&Progress>) -> Result<(), Failure> {
         let part = ended.part;
         say!("{part} (process {}) {}", ended.pid, ended.describe());
@@ -472,7 +472,7 @@ impl Cluster<'_> {
     }
 }
 
-/// Spawns a task that copies new lines from the log files of `parts` to stderr.
+/// Spawns a task that copies new lines from the log files of the child processes `parts` to stderr.
 fn follow(layout: &Layout, parts: &[ChildId]) -> JoinHandle<()> {
     let mut follower = logs::LogFollower::new(layout, parts);
     tokio::spawn(async move {

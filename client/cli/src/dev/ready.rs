@@ -82,7 +82,8 @@ pub(crate) struct Startup<'a> {
     pub(crate) meta: MetaClient,
     pub(crate) metas: u32,
     pub(crate) nodes: u32,
-    /// True if the cluster has never been ready before.
+    /// True if this is the development cluster's first start, or no earlier start got as far as reporting `cluster
+    /// ready`.
     pub(crate) is_new: bool,
     /// True if the cluster's metadata was just rebuilt by `--recover`.
     pub(crate) is_recovered: bool,
@@ -315,9 +316,10 @@ impl Startup<'_> {
         }
     }
 
-    /// Waits until each volume in `all` exists and serves a read, and prints its `ready` line immediately. Volumes are
-    /// probed concurrently, so one that waits for a lost node or for free space does not delay the others. Returns the
-    /// ready volumes, which excludes any that were deleted in the meantime or whose key is missing.
+    /// Waits until each volume in `all` exists and serves a test read, and prints `ready` with its NBD URI as soon as
+    /// it does. Volumes are probed concurrently, so one that waits for a lost node or for free space does not delay the
+    /// others. Returns the ready volumes, which excludes any that were deleted in the meantime or whose encryption key
+    /// is missing.
     async fn probe(&self, all: BTreeSet<String>, volumes: &Volumes) -> Result<Vec<String>, Failure> {
         let mut probes = JoinSet::new();
         let permits = Arc::new(Semaphore::new(PROBES_MAX));
@@ -365,7 +367,8 @@ impl Startup<'_> {
 
 /// State shared between volume creation and volume probing during startup.
 struct Volumes {
-    /// Names of the volumes that exist so far.
+    /// Names of the volumes that already existed or have been created since startup. Each probe task waits for its
+    /// volume to appear here.
     existing: watch::Sender<BTreeSet<String>>,
     last_error: Arc<Mutex<String>>,
 }

@@ -66,8 +66,8 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     bootstrap.store(&layout.data(ChildId::Meta(1))).map_err(failure)
 }
 
-/// Polls the cluster status and completes only if the metadata turns out to be an outdated copy. Returns that problem
-/// as a failure.
+/// Polls the cluster status, and completes only if the cluster reports that its metadata is older than the state on the
+/// storage devices, as when an old copy of the metadata was restored. Returns that problem as a failure.
 pub(super) async fn detect_stale_metadata(meta: MetaClient) -> Failure {
     loop {
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
@@ -78,8 +78,8 @@ pub(super) async fn detect_stale_metadata(meta: MetaClient) -> Failure {
     }
 }
 
-/// Finishes a metadata recovery that is in progress, once all storage nodes have reported. Never declares a missing
-/// device lost; waits for it instead.
+/// Finishes a metadata recovery that is in progress, once all storage nodes have reported the replicas on their
+/// devices. Waits for a missing device rather than declaring it lost, which could lose data.
 pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progress: &Progress) {
     let command = format!("cairn --config {} meta recover status", quote_path(layout.config()));
     progress.wait_for(format!(

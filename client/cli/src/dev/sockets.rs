@@ -19,8 +19,8 @@ pub(super) struct Sockets<'a> {
     dir: &'a Path,
     credential: PathBuf,
     meta: MetaClient,
-    /// Maps each requested socket name to the id of the volume that last had this name. `None` until the name has
-    /// appeared in a volume listing.
+    /// Maps the name of each requested vhost-user socket, which is a volume name, to the id of the volume that last had
+    /// this name. `None` until the name has appeared in a volume listing.
     requested: BTreeMap<String, Option<u64>>,
 }
 
@@ -34,8 +34,8 @@ impl Sockets<'_> {
         }
     }
 
-    /// Requests a socket from the export for each of `names` that has none yet. If the export is down, the rest is left
-    /// to the next call.
+    /// Requests a vhost-user socket from the export process for each volume in `names` that has none yet. If the export
+    /// is down, returns early and leaves the remaining volumes to the next call.
     pub(super) async fn attach_all(&mut self, names: impl Iterator<Item = &str>) {
         for name in names {
             if self.requested.contains_key(name) {
@@ -50,8 +50,8 @@ impl Sockets<'_> {
         }
     }
 
-    /// Polls the volume list forever, adding and removing sockets to match. A renamed volume also keeps its old socket,
-    /// because its guest may reconnect.
+    /// Polls the volume list forever, adding and removing vhost-user sockets to match. A renamed volume also keeps the
+    /// socket with its old name, because a running VM may reconnect to that path.
     pub(super) async fn follow(mut self) -> Infallible {
         loop {
             let began = Instant::now();

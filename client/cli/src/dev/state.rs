@@ -30,7 +30,8 @@ pub(crate) struct DevState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ports {
-    /// Port on which the process serves requests. `None` for the export and the mover.
+    /// Port on which a metadata server or storage node serves requests. `None` for the export and the mover (backup
+    /// worker), which have no such port.
     #[serde(skip_serializing_if = "Option::is_none")]
     listen: Option<u16>,
     /// Port of the process's metrics endpoint.
@@ -103,14 +104,16 @@ impl DevState {
         (count("meta"), count("node"))
     }
 
-    /// Returns all processes of the cluster, sorted with the metadata servers first and the mover last.
+    /// Returns all child processes of the development cluster, in the order: metadata servers, storage nodes, export,
+    /// mover (backup worker).
     pub(crate) fn parts(&self) -> Vec<ChildId> {
         let mut parts: Vec<ChildId> = self.parts.keys().filter_map(|name| name.parse().ok()).collect();
         parts.sort();
         parts
     }
 
-    /// Returns the listen address of the process `part`. `None` for the export, the mover and unknown processes.
+    /// Returns the listen address of the child process `part`. `None` if the process is unknown, or is neither a
+    /// metadata server nor a storage node.
     pub(crate) fn listen(&self, part: ChildId) -> Option<SocketAddr> {
         self.parts.get(&part.to_string())?.listen.map(loopback)
     }
@@ -177,8 +180,9 @@ fn is_free(port: u16) -> bool {
     TcpListener::bind(loopback(port)).is_ok()
 }
 
-/// Waits up to `KILL_BOUND` for `port` to become free. A process killed during disk I/O keeps its port until the I/O
-/// completes, and by then has no command line by which it could be recognised as a leftover.
+/// Waits up to `KILL_BOUND` for `port` to become free. This is needed because a process from an earlier `cairn dev`
+/// that was killed during disk I/O keeps its port until the I/O completes. Its command line in `/proc` is already
+/// empty, so the scan for leftover processes does not wait for it.
 fn wait_until_free(part: ChildId, port: u16) -> Result<u16, Failure> {
     let end = Instant::now() + KILL_BOUND;
     while !is_free(port) {
@@ -200,8 +204,8 @@ fn port_in_use(part: ChildId, port: u16) -> Failure {
     ))
 }
 
-/// Picks free ports that are not yet assigned. Stays below the kernel's ephemeral port range, where an outgoing
-/// connection could occupy a port by the next start.
+/// Picks free TCP ports that are not yet assigned to a child process. Stays below the kernel's ephemeral port range,
+/// because ports are reused across restarts and an outgoing connection could take an ephemeral one in between.
 struct PortAllocator {
     chosen: Vec<u16>,
     next: u16,

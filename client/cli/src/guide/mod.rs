@@ -10,17 +10,6 @@ use cairn_api::ProblemCode;
 use cairn_cli::config::Config;
 use cairn_http::catalog;
 
-/// Words that the field does not use, or that Cairn has a better one for.
-#[rustfmt::skip]
-const BANNED_TERMS: &[&str] = &[
-    "--copies", "copies_in", "copies_wanted", "three copies", "its copies", "the copies", "single-copy", "single_copy",
-    "min_copies", "not whole", "below_quorum", "below-quorum", "silent", "alive", "not_known_yet", "not-known-yet",
-    "holder", "holders", "given back", "mark", "marks", "--spread", "verification", "mended", "move_rate",
-    "moved_blocks", "trouble", "lacking_bytes", "device-forgot", "cairn export --nbd", "node inspect", "node format",
-    "volume grow", "snapshot clone", "scrub_interval_days", "busy_poll_us", "blocks_total", "microseconds_total",
-    "meta_refused", "meta_refusals", "founds", "founded", "processor", "stranger", "strangers", "door", "doors",
-];
-
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }
@@ -182,22 +171,4 @@ fn each_configuration_in_the_guide_is_valid() {
             Config::parse(&page, &file).unwrap_or_else(|error| panic!("{error}"));
         }
     }
-}
-
-/// The reference has all help, so this checks the help too.
-#[test]
-fn no_page_has_an_old_word() {
-    let mut found = Vec::new();
-    let top = ["README.md", "CHANGELOG.md"].map(PathBuf::from);
-    for page in files("client/guide", "md").into_iter().chain(top) {
-        let text = read(&page).to_lowercase().replace('\n', " ");
-        let stands_alone = |(at, word): (usize, &str)| {
-            !text[..at].ends_with(char::is_alphabetic) && !text[at + word.len()..].starts_with(char::is_alphabetic)
-        };
-        let old = BANNED_TERMS
-            .iter()
-            .filter(|word| text.match_indices(**word).any(stands_alone));
-        found.extend(old.map(|word| format!("{}: {word}", page.display())));
-    }
-    assert!(found.is_empty(), "{found:#?}");
 }

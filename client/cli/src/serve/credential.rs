@@ -13,8 +13,9 @@ use tokio::sync::watch;
 use crate::context::LoadedCredential;
 use crate::limits::CREDENTIAL_INTERVAL;
 
-/// Creates the metadata client of a storage node, export or mover. Fails if the credential has none of `roles`, or if
-/// it contains the cluster key: these processes parse input from other hosts, so that key must not be in their memory.
+/// Creates the metadata client of a storage node, export or mover (backup worker). Fails if the credential has none of
+/// `roles`, or if it contains the cluster's root signing key: these processes parse input from other hosts and could be
+/// compromised, so that key must not be in their memory.
 pub(super) fn client(found: &LoadedCredential, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
     let client = MetaClient::of(&found.credential);
     let own = client.identity().key().claims.roles;
@@ -50,15 +51,18 @@ pub(super) fn follow(found: LoadedCredential, meta: MetaClient, service: &'stati
 
 /// Keeps a metadata client and its credential file in sync. Re-reads the file on SIGHUP and every few seconds.
 ///
-/// Relying on SIGHUP alone would allow this failure: 1. A node and an export share a file. 2. The operator rotates it
-/// and signals only the node. 3. An hour later the old key is revoked, and the export's guests get errors.
+/// Relying on SIGHUP alone would allow this failure: 1. A storage node and an export share a credential file. 2. The
+/// operator rotates its key and signals only the node. 3. An hour later the old key, which the export still uses, is
+/// revoked, and the export's guests get I/O errors.
 pub(super) struct CredentialWatcher {
     /// The credential as last read from its file.
     loaded: LoadedCredential,
     client: MetaClient,
-    /// Metadata server addresses that `client` had at the previous `step`, used to detect changes.
+    /// Metadata server addresses that `client` had at the previous periodic sync (`step`). When they change, the new
+    /// addresses are written back to the credential file.
     last_addresses: Vec<String>,
-    /// Most recently logged warning, kept so that the same warning is not logged on every `step`.
+    /// Most recently logged warning about synchronising the credential file, kept so that the periodic `step` does not
+    /// log the same warning again.
     last_warning: Option<String>,
     progress: RootProgress,
     files: watch::Sender<Credential>,
@@ -88,8 +92,8 @@ impl CredentialWatcher {
         self.client.identity()
     }
 
-    /// Writes the process's current root keys and certificate to the credential file, if they are further along in a
-    /// root rotation than the file is.
+    /// Writes the trusted root keys and the certificate that this process currently uses to the credential file, if
+    /// they belong to a later step of a root key rotation than those in the file.
     fn follow_root(&self, file: &mut Credential) -> Result<(), String> {
         let key = self.client.identity().key();
         if file.roots != self.files.borrow().roots {
@@ -111,8 +115,9 @@ impl CredentialWatcher {
         &self.loaded.path
     }
 
-    /// Applies the metadata server addresses from a reloaded configuration. Ignores `loaded` if it is for another
-    /// cluster or newly contains the cluster key.
+    /// Adopts the credential `found` from a reloaded configuration and applies its metadata server addresses. Ignores
+    /// `found` if it is for another cluster, or contains the cluster's root signing key while the previous credential
+    /// did not.
     pub(super) fn reconfigure(&mut self, found: LoadedCredential) {
         self.last_warning = None;
         if found.credential.cluster == self.client.identity().cluster() && !self.gains_cluster_key(&found.credential) {

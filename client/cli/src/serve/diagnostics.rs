@@ -75,8 +75,8 @@ impl Diagnostics {
     }
 }
 
-/// Describes this process and its host: version, command line and selected `/proc` files. Omits the environment, which
-/// may contain a token for a key command.
+/// Describes this process and its host for a support bundle: version, command line and selected `/proc` files. Omits
+/// the environment variables, which may contain an access token for an external command that fetches encryption keys.
 fn process() -> String {
     let args = Vec::from_iter(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned())).join(" ");
     let mut text = format!(
@@ -99,8 +99,8 @@ fn process() -> String {
     text
 }
 
-/// Stores the most recently loaded configuration for support bundles. Redacts key commands and store URLs, which may
-/// contain tokens.
+/// Stores the most recently loaded configuration for support bundles. Redacts backup store URLs and the external
+/// commands that fetch encryption keys, because both may contain access tokens.
 pub(super) fn note_config(config: &Config) {
     let mut config = config.clone();
     for key in config.keys.values_mut().filter(|key| !key.command.is_empty()) {

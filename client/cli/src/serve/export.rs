@@ -57,8 +57,8 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     }
     // Defer writing the PID file: it must name the old process until the take-over is complete.
     let pid_file = settings.pid_file.take_if(|_| export.takes_over);
-    // Rule B6. Set before any thread is spawned so that all inherit the flag, because block device I/O can depend on
-    // any of them.
+    // Rule B6: mark the process as an I/O flusher, because the kernel's writeback to its block devices depends on it.
+    // Set before any thread is spawned so that all inherit the flag, since block device I/O can depend on any of them.
     let flusher = export
         .block_devices
         .then(|| rustix::process::configure_io_flusher_behavior(true));
@@ -138,8 +138,8 @@ async fn serve(
     Ok(())
 }
 
-/// Sends a heartbeat report for this export to the metadata leader every second. Guest I/O does not depend on the
-/// response.
+/// Sends a heartbeat for this export process to the metadata leader every second, and never returns. A failed heartbeat
+/// is only logged and does not affect guest I/O.
 async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
     let mut request = ReportExportRequest {
         host: super::host_name(),

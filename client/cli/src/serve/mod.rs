@@ -158,7 +158,8 @@ pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -
     })
 }
 
-/// Fails if this binary is too old or too new for the cluster's feature level. Call it before opening any data.
+/// Fails if this binary is too old or too new for the cluster's feature level (the version of the protocols and on-disk
+/// formats in use). Call it before opening any data.
 async fn check_level(meta: &cairn_api::MetaClient) -> Result<(), Failure> {
     let checked = meta.check_level().await;
     checked.map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))
@@ -171,8 +172,9 @@ fn metrics_failure(error: MetricsError) -> Failure {
     }
 }
 
-/// In a test build with planted bugs (feature `canary`), fails unless the environment explicitly selects one bug or
-/// none.
+/// Guards against accidental use of a test build that contains deliberately injected bugs (feature `canary`): in such a
+/// build, fails unless the environment explicitly selects which bug to enable, or none. Always succeeds in a normal
+/// build.
 pub(crate) fn refuse_canary() -> Result<(), Failure> {
     planted::choose().map_err(|message| {
         Failure::new(FailureKind::Refused, message).hint("Build without the feature `canary` to serve volumes.")

@@ -59,8 +59,8 @@ pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> 
     })
 }
 
-/// Runs the storage node, together with a repair worker that repairs the volumes that the metadata servers assign to
-/// it. Serving data does not depend on the repair worker.
+/// Runs the storage node, together with a repair worker: a task that repairs the volumes that no client has attached
+/// and that the metadata servers assign to this node. Serving data does not depend on the repair worker.
 async fn serve(
     mut config: NodeConfig,
     changes: watch::Receiver<NodeConfig>,
@@ -182,8 +182,8 @@ fn node_config(
     })
 }
 
-/// Validates the configured rate `configured` for the setting `key` and returns it in bytes per second, or `usual` if unset.
-/// The rate must be 0 or at least `RATE_MIN`.
+/// Validates `configured`, the value of the background I/O rate setting `key` (scrub or compaction), and returns it in
+/// bytes per second, or the default `usual` if unset. The rate must be 0 (disabled) or at least `RATE_MIN`.
 fn rate(key: &str, configured: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
     match configured {
         Some(ByteSize(rate)) if rate > 0 && rate < RATE_MIN.0 => Err(Failure::usage(format!(

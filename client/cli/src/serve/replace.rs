@@ -12,17 +12,17 @@ use cairn_ops::Failure;
 
 use crate::limits::{REPLACE_BOUND, REPLACE_WATCHDOG};
 
-/// Environment variable that marks the new export process started by `--replace`. That process writes one byte to
-/// stdout when its take-over has finished.
+/// Environment variable that marks the new export process started by `cairn serve export --replace`. That process
+/// writes one byte to stdout when it has finished taking over the old export's volumes.
 const CHILD_VARIABLE: &str = "CAIRN_REPLACES";
 
 pub(super) fn is_child() -> bool {
     env::var_os(CHILD_VARIABLE).is_some()
 }
 
-/// Returns the path of the file that records which binary the service runs, and the contents that it would have if
-/// `process` ran the current binary. `/proc` cannot be used for this, because a process that holds keys is not
-/// dumpable.
+/// Returns the path of the file that records which binary the export service runs, and the contents (PID, device and
+/// inode) that the file would have if `process` ran the current binary. `/proc/PID/exe` cannot be used for this,
+/// because the export marks itself non-dumpable to protect its keys, which makes that link unreadable.
 fn program_note(process: u32) -> Option<(PathBuf, String)> {
     let dir = env::split_paths(&env::var_os("RUNTIME_DIRECTORY")?).next()?;
     let program = fs::metadata("/proc/self/exe").ok()?;
@@ -32,15 +32,16 @@ fn program_note(process: u32) -> Option<(PathBuf, String)> {
     ))
 }
 
-/// Records which binary this process runs, so that a reload with an unchanged binary can be skipped. If writing fails,
-/// the next reload merely performs an unnecessary take-over.
+/// Records which binary this export process runs, so that `systemctl reload` can skip replacing the process if the
+/// binary is unchanged. If writing fails, the next reload merely replaces the process unnecessarily.
 pub(super) fn note_program() {
     if let Some((file, text)) = program_note(std::process::id()) {
         let _ = fs::write(file, text);
     }
 }
 
-/// Reports the outcome of the take-over to the waiting [`run`] call, if that started this process.
+/// Reports whether this export process has taken over all volumes from the old one (`is_complete`) to the process that
+/// started it and waits in [`run`]. Does nothing unless this process was started by `--replace`.
 pub(super) fn report_outcome(is_complete: bool) {
     if is_child() {
         // The waiting process may already have timed out and exited.

@@ -38,8 +38,8 @@ pub(super) fn become_main() {
     notify(NotifyState::MainPid(std::process::id()));
 }
 
-/// Waits until a watchdog-monitored thread has started, then notifies systemd of readiness. For a server that starts
-/// that thread as its last step.
+/// Waits until the first thread that is monitored for the systemd watchdog has started, then notifies systemd of
+/// readiness. Used by the metadata server, which starts such a thread as the last step of its startup.
 pub(super) async fn ready_with_thread() {
     while !liveness::has_threads() {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -87,8 +87,9 @@ impl Report {
     }
 }
 
-/// Runs all checks and reports those not named in `skip`. `should_run` means that the host is already set up, so a
-/// service that is not running is a failure too.
+/// Runs all host checks of `cairn setup` and `cairn doctor`, and returns a report of those not named in `skip`.
+/// `should_run` means that the host is already set up (`cairn doctor`), so a service that is not running counts as a
+/// failure too.
 pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> Report {
     let mut report = Report::default();
     if plan.host.has_systemd {
@@ -138,8 +139,9 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
     report
 }
 
-/// Reports the I/O engine that a storage node would get under this command's restrictions. The engine actually in use
-/// is reported separately, by the cluster.
+/// Reports which disk I/O engine (io_uring or a thread pool) a storage node would get with `setting`, by probing from
+/// this process. The running node may be sandboxed differently, so a separate check queries the cluster for the engine
+/// actually in use.
 fn io_engine(setting: IoEngineSetting) -> Finding {
     let choice = setting.probe().map_err(|error| Failure::failed(error.to_string()))?;
     Ok(match (choice.engine, choice.fallback) {
@@ -225,7 +227,8 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     Ok(String::new())
 }
 
-/// Checks that the backup store `name` can be opened, and that the mover's user can read its key and secret files.
+/// Checks that the backup store `name` can be opened, and that the Unix user of the mover (the service that runs backup
+/// jobs) can read the store's encryption key and access secret files.
 async fn store(plan: &Plan, name: &str) -> Finding {
     let config = Config::load(&plan.host.config())?;
     let settings = config.store(name)?;

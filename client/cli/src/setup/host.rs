@@ -67,8 +67,8 @@ impl Host {
         })
     }
 
-    /// Takes a lock that prevents a concurrent `cairn setup`. Locks an existing directory, so that a rejected run
-    /// leaves no file behind.
+    /// Takes a lock that prevents a concurrent `cairn setup` on this host. Locks an existing directory instead of
+    /// creating a lock file, so that a setup that fails its checks leaves nothing behind.
     pub(super) fn lock(&self) -> Result<File, Failure> {
         let path = self.root.join(if self.has_systemd { "var/lib" } else { "" });
         let dir = File::open(&path).map_err(|error| Failure::unwritable(&path, &error))?;
@@ -98,8 +98,8 @@ impl Host {
         self.etc().join(format!("{service}.cairn"))
     }
 
-    /// Returns the temporary path at which a new cluster's credential for `service` is kept until the metadata is
-    /// durable.
+    /// Returns the temporary path at which `cairn setup new` keeps the credential for `service` while it creates the
+    /// cluster. The credential is installed at its final path only after the new cluster's metadata is durable.
     pub(super) fn staged_credential(&self, service: Service) -> PathBuf {
         self.etc().join(format!(".{service}.staged-credential"))
     }

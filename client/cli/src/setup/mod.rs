@@ -1,8 +1,8 @@
-//! `cairn setup`, which configures this host to found or join a cluster, and `cairn doctor`, which checks a configured
+//! `cairn setup`, which configures this host to create or join a cluster, and `cairn doctor`, which checks a configured
 //! host.
 //!
-//! `host` describes what exists on this host, and `plan` what should exist. `checks` and `cluster` look for problems
-//! with the plan. Only `steps` changes anything, and only after all checks have passed.
+//! The submodule `host` describes what exists on this host, and `plan` what should exist. `checks` and `cluster` look
+//! for problems with the plan. Only `steps` changes anything, and only after all checks have passed.
 
 mod block;
 mod checks;

@@ -19,8 +19,8 @@ use crate::context::client_of;
 use crate::limits::{HOST_NAME_BYTES_MAX, KNOWN_BOUND};
 use crate::serve::host_name;
 
-/// Addresses reserved for documentation, which only the default route matches. Used to find this host's outgoing IP
-/// address.
+/// IPv4 and IPv6 addresses from the ranges reserved for documentation, which only the default route matches. Connecting
+/// a UDP socket to one reveals this host's outgoing IP address without sending a packet.
 const FAR_AWAY: [&str; 2] = ["192.0.2.1:9", "[2001:db8::1]:9"];
 
 pub(super) struct Plan {
@@ -28,11 +28,12 @@ pub(super) struct Plan {
     /// The configuration as read from the file before any changes, with relative paths left unresolved.
     pub(super) before: Config,
     pub(super) config: Config,
-    /// Credential of each service, whether installed, staged or given on the command line. Missing ones can be issued
-    /// with the cluster key.
+    /// Credential of each service, whether already installed, left in a temporary file by an interrupted setup, or
+    /// given on the command line. Missing ones can be requested from the cluster if the metadata server's credential is
+    /// present.
     pub(super) credentials: BTreeMap<Service, Credential>,
     wanted: BTreeSet<Service>,
-    /// True if this run creates a new cluster.
+    /// True if this invocation of `cairn setup` creates a new cluster instead of joining or completing an existing one.
     pub(super) creates_cluster: bool,
     pub(super) name: String,
     /// Number of this host's devices that the cluster reports as up, or `None` if the cluster has not been queried.
@@ -135,8 +136,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Extends the plan for `cairn setup join`: adds the services that the credential `files` allow. A nonempty `meta`
-    /// overrides their metadata server addresses.
+    /// Extends the plan for `cairn setup join`: adds the services that the roles of the credentials in `files` allow. A
+    /// nonempty `meta` overrides the metadata server addresses listed in those files.
     pub(super) fn join(&mut self, files: &[PathBuf], meta: &[String]) -> Result<(), Failure> {
         let mut given = files.iter().map(Credential::load).collect::<Result<Vec<_>, _>>()?;
         // Each service gets the least privileged credential that has its role.

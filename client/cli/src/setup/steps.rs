@@ -131,9 +131,10 @@ impl Step {
     }
 }
 
-/// Creates a new cluster: first stages the credentials, then stores the metadata. With this order, stored metadata
-/// always has its key, and an installed key without metadata indicates data loss, which creating a new cluster must not
-/// hide.
+/// Creates a new cluster: first writes the credentials to temporary files, then stores the initial metadata. A later
+/// step installs the credentials. This order guarantees that stored metadata always has its cluster key on disk, and
+/// that an installed credential without metadata means lost metadata rather than an interrupted setup, so setup can
+/// refuse to create a new cluster over it.
 fn create_cluster(plan: &mut Plan) -> Result<(), Failure> {
     let id = plan.config.meta.as_ref().and_then(|meta| meta.id).unwrap_or(1);
     let mut bootstrap = Bootstrap::new(id, &plan.advertised(Service::Meta).unwrap_or_default()).map_err(failure)?;
@@ -168,8 +169,9 @@ async fn install(plan: &mut Plan, service: Service) -> Result<(), Failure> {
     remove(&host.staged_credential(service)).and(remove(&host.staged_key(service)))
 }
 
-/// Requests a new credential for `service`, one without the cluster key. Persists the private key first, so that a
-/// later run can repeat the same request.
+/// Requests a new credential for `service` from the metadata servers. The credential does not contain the cluster's
+/// root signing key. Persists the service's new private key first, so that an interrupted `cairn setup` can repeat the
+/// same request.
 async fn issue(plan: &Plan, service: Service) -> Result<Credential, Failure> {
     let path = plan.host.staged_key(service);
     if !path.exists() {

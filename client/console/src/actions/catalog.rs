@@ -17,10 +17,11 @@ pub(super) struct Action {
     /// `{KEY}` for a form field. An option whose field is empty is omitted.
     command: &'static str,
     pub(super) fields: &'static [Field],
-    /// Page to redirect to after success. That page shows the object named in the form field `name` if there is one,
-    /// otherwise the action's subject.
+    /// Console page to redirect to after the action succeeds. That page shows the object named in the form field `name`
+    /// if there is one (such as a new volume), otherwise the object that the action was applied to.
     pub(super) redirect_to: &'static str,
-    /// If true, the form previews what would become unavailable and requires typing the subject's name to confirm.
+    /// If true, the action's form previews which volumes or guests would be affected, and the user must confirm by
+    /// typing the name of the target volume, node or device.
     pub(super) is_dangerous: bool,
 }
 

@@ -13,8 +13,8 @@ use crate::params::link;
 use crate::text;
 use crate::widgets::*;
 
-/// Renders the button for the action `id` on the subject `on`, or nothing if the credential's roles do not allow the
-/// action.
+/// Renders the button that opens the form of the action `id` for the object named `on` (such as a volume or node).
+/// Renders nothing if the roles of the console's credential do not allow the action.
 pub(crate) fn button(visit: &PageContext<'_>, id: &str, on: &str) -> Markup {
     let action = Action::find(id).expect("pages name only actions of the catalog");
     html! { @if visit.is_allowed(action.call) {

@@ -25,8 +25,8 @@ use crate::limits::{COMMAND_TIMEOUT, COMMANDS_MAX, OUTCOME_LIFETIME, OUTCOMES_MA
 use crate::params::link;
 use crate::{Config, lock};
 
-/// Runs the `cairn` commands of console actions, with limited concurrency, and keeps the output of the most recent
-/// ones.
+/// Runs the `cairn` commands behind console actions (submitted forms that change the cluster), with limited
+/// concurrency, and keeps the output of the most recent ones for display.
 pub(crate) struct Runner {
     permits: Semaphore,
     outcomes: Mutex<VecDeque<(u64, Instant, Markup)>>,
@@ -46,8 +46,8 @@ impl Runner {
         }
     }
 
-    /// Returns the banner with the output of the command whose outcome id is `number`. Empty if the id is unknown or
-    /// older than `OUTCOME_LIFETIME`.
+    /// Returns an HTML banner with the output of a finished `cairn` command. `number` is the id that `run` returned for
+    /// it. Empty if the id is unknown or the output is older than `OUTCOME_LIFETIME`.
     pub(crate) fn outcome(&self, number: &str) -> Markup {
         let outcomes = lock(&self.outcomes);
         let found = outcomes

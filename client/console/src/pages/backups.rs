@@ -1,5 +1,5 @@
-//! The backups page: backup stores, jobs and the latest backup of each volume. No page reads from a store, because
-//! every request to a store costs money.
+//! The backups page: backup stores, jobs and the latest backup of each volume. All data comes from the metadata
+//! servers. No page reads from a backup store, because object stores such as S3 charge per request.
 
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
@@ -52,7 +52,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Backups", "Backups", body))
 }
 
-/// Renders the "Backups" card for a volume's page.
+/// Renders the "Backups" panel of a volume's page: the time and state of the volume's latest backup in each backup
+/// store.
 pub(super) fn of_volume(series: &QueryResult<ListSeriesResponse>) -> Markup {
     html! { @if let Ok(response) = series {
         @let rows = html! { @for it in &response.series { tr { (series_cells(it)) } } };

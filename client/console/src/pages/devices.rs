@@ -25,8 +25,8 @@ pub(crate) fn find_node<'a>(all: &'a ListNodesResponse, name: &str) -> Result<&'
         .ok_or_else(|| not_found("node", name))
 }
 
-/// Finds a device by a UUID prefix of at least 8 characters. If the disk was formatted several times, prefers the
-/// current record.
+/// Finds a device by the UUID prefix `start`, which must have at least 8 characters. Reformatting a disk leaves several
+/// records with one UUID, so this prefers the record that is not replaced or removed.
 pub(crate) fn find_device<'a>(all: &'a ListNodesResponse, start: &str) -> Result<&'a Device, Failure> {
     let found = all
         .nodes

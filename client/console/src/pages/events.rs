@@ -1,4 +1,5 @@
-//! The events page, which lists the cluster's event log newest first, and the "Recent events" card.
+//! The events page, which lists the cluster's event log newest first, and the "Recent events" panel shown on other
+//! pages.
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;

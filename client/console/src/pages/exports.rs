@@ -33,7 +33,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Exports", "Exports", body))
 }
 
-/// Returns the guest's description without the trailing name of its export.
+/// Returns the description of a guest (a VM that uses a volume) without the suffix ` at cairn …`, which names the
+/// export process that serves it.
 fn guest(it: &ExportGuest) -> &str {
     it.guest().split(" at cairn ").next().unwrap_or_default()
 }

@@ -74,8 +74,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Overview", "Overview", body))
 }
 
-/// Returns the unmuted `tenant-full` notices. They are not cluster faults, but are shown as problems because the
-/// tenants' guests cannot write.
+/// Returns the unmuted `tenant-full` notices, which report tenants that have used up their space quota. These are not
+/// cluster faults, but the overview shows them as problems because the tenants' VMs cannot write.
 fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
     status
         .notices
@@ -83,8 +83,9 @@ fn full_tenants(status: &ClusterStatus) -> impl Iterator<Item = &Problem> {
         .filter(|it| it.code == "tenant-full" && it.mute.is_none())
 }
 
-/// Returns the colour class and the headline sentence of the overview page. States that one host may fail only if
-/// `volumes` is `Some`, meaning that the list of volumes is complete.
+/// Returns the CSS colour class and the headline of the overview page, which summarises the cluster's health. The
+/// headline says whether all volumes would survive a host failure only if `volumes` is `Some`, meaning that the
+/// complete volume list is available. `slow` is the number of slow volumes.
 fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'static str, String) {
     let are = |value: u64| format!("{} {}", count(value, "volume"), if value == 1 { "is" } else { "are" });
     let in_state = |state| status.unhealthy.iter().filter(|it| it.state() == state).count() as u64;

@@ -42,7 +42,8 @@ pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
     }
 }
 
-/// Renders a card with the problems and notices whose subject (such as a node or device) is in `subjects`.
+/// Renders a panel with the cluster's health problems and notices that concern one of `subjects`, such as node names or
+/// device UUIDs.
 pub(super) fn about(visit: &PageContext<'_>, subjects: &[&str]) -> Markup {
     let all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let own = Vec::from_iter(all.filter(|it| subjects.contains(&it.subject.as_str())).cloned());
@@ -101,7 +102,8 @@ pub(super) async fn all(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Problems", "Problems", body))
 }
 
-/// Renders the page for one problem, with its runbook section. Works even if no metadata server is reachable.
+/// Renders the page for one health problem, with the matching section of the troubleshooting runbook. Works even if no
+/// metadata server is reachable.
 pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let code = visit.params.get("code");
     let subject = visit.params.get("subject");

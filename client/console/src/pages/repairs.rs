@@ -1,4 +1,5 @@
-//! Cards that show the progress of replica rebuilds, moves and drains, and what they are waiting for.
+//! Page panels that show the progress of replica rebuilds, replica moves, and node or device drains, and what each is
+//! waiting for.
 
 use cairn_api::admin::*;
 use maud::{Markup, html};

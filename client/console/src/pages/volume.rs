@@ -120,7 +120,8 @@ fn details(volume: &Volume) -> Markup {
     } }
 }
 
-/// Renders a volume's replicas with one row per device and role. Rows that need attention come first.
+/// Renders a table of a volume's replicas, with one row per device and replica role (in sync, joining or stale). Rows
+/// for replicas that are not in sync or not up come first.
 fn replicas(placement: &Placement) -> Markup {
     let mut devices = BTreeMap::new();
     for group in &placement.groups {

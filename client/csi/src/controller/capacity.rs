@@ -15,7 +15,7 @@ use crate::v1::*;
 /// Capacity available for new volumes, in logical bytes (counting one replica).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct AvailableCapacity {
-    /// Bytes that can still be written.
+    /// Bytes of data that can still be written before the devices are full or the tenant's quota is reached.
     writable: u64,
     /// Bytes that can still be provisioned to new volumes, within the overcommit limit and tenant quota.
     provisionable: u64,

@@ -192,8 +192,9 @@ impl Controller {
             .await
     }
 
-    /// Starts flattening `clone` if its chain of origin snapshots has reached `FLATTEN_AT_ORIGINS`. Each restore of a
-    /// restored volume lengthens the chain, and CSI has no call to flatten.
+    /// Starts flattening `clone` (copying the data it inherits, so that it no longer depends on its source snapshot) if
+    /// it ends a chain of `FLATTEN_AT_ORIGINS` or more clones of clones. Each restore from a snapshot of a restored
+    /// volume lengthens the chain, the metadata servers limit its length, and CSI has no call to flatten.
     async fn bound_origins(&self, clone: &admin::Volume) -> Result<(), ClientError> {
         let mut origin = clone.origin.clone();
         for _ in 1..FLATTEN_AT_ORIGINS {

@@ -13,8 +13,9 @@ use crate::limits::GROUP_VOLUMES_MAX;
 use crate::locks::Call;
 use crate::v1::*;
 
-/// Key of the snapshot label that marks the members of a group snapshot, even if there is only one. The value is the id
-/// of the request that created the group.
+/// Key of the snapshot label that marks a snapshot as a member of a CSI group snapshot (snapshots of several volumes
+/// taken at the same instant), even if it is the only member. The value is the id of the request that created the group
+/// snapshot.
 const GROUP_LABEL: &str = "csi/group";
 
 impl Controller {
@@ -95,9 +96,9 @@ impl Controller {
         })
     }
 
-    /// Returns the existing member snapshots of `group`. `listed` must contain all of them and no other existing
-    /// snapshot. Ids of deleted snapshots are allowed, so that a group can still be deleted after an operator has
-    /// deleted part of it.
+    /// Returns the existing member snapshots of the CSI group snapshot `group`. Fails unless `listed`, the snapshot ids
+    /// in the request, contains all members and no other existing snapshot. Ids of deleted snapshots are allowed, so
+    /// that the group snapshot can still be deleted after an operator has deleted some of its members.
     async fn members(&self, group: GroupHandle, listed: &[String]) -> Result<Vec<admin::Snapshot>, Status> {
         self.check_cluster(group.cluster)?;
         let mut members = self.taken_by(&group.request.to_string()).await?;

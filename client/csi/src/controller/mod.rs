@@ -29,8 +29,9 @@ use crate::v1::*;
 #[derive(Clone)]
 pub(crate) struct Controller {
     meta: MetaClient,
-    /// Separate client for snapshot requests, which may wait for a minute. A connection carries a limited number of
-    /// concurrent requests, so they would otherwise block other calls (C10).
+    /// Separate metadata client for requests that create snapshots, which may wait for a minute. A connection carries a
+    /// limited number of concurrent requests, so on the main client these requests could block CSI calls for other
+    /// volumes (rule C10).
     slow_meta: MetaClient,
     cluster: ClusterId,
     locks: VolumeLocks,
@@ -148,8 +149,8 @@ impl Controller {
         response.await.map(Response::into_inner)
     }
 
-    /// Acquires the lock of the volume `source`, from which the operation holding the lock `own` creates a clone or
-    /// snapshot.
+    /// Acquires the lock of the volume `source`, which the current CSI call is about to clone or snapshot. `own` is the
+    /// lock that the call already holds on the name of the new volume or snapshot.
     async fn lock_source(&self, call: Call, own: &VolumeGuard, source: VolumeHandle) -> Result<VolumeGuard, Status> {
         own.waits_for(format!("another call on volume `{source}`"));
         let turn = self.locks.acquire(call, &source.to_string()).await?;
@@ -196,8 +197,9 @@ impl Controller {
         Ok(VolumeSelector::id(handle.volume.0))
     }
 
-    /// Returns the tenant for new volumes: `named`, from the storage class, or the credential's only tenant if `named`
-    /// is empty. An empty result means no tenant.
+    /// Returns the tenant that will own new volumes: `named` (the storage class's `tenant` parameter) or, if that is
+    /// empty and the plugin's credential is restricted to exactly one tenant, that tenant. An empty result means no
+    /// tenant.
     fn tenant(&self, named: &str) -> String {
         match &self.meta.identity().key().claims.tenants[..] {
             [only] if named.is_empty() => only.clone(),
@@ -214,8 +216,9 @@ fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     }
 }
 
-/// Returns `Ok(None)` if the outcome of a change is uncertain and the caller must check again. The change may already
-/// have been applied, by this request or by one from a killed plugin instance.
+/// Converts the result of a mutating metadata request. Returns `Ok(None)` if the outcome is uncertain (no response, or
+/// the name is already taken), so that the caller checks the state again: the change may already have been applied, by
+/// this request or by one from a killed plugin instance.
 fn if_certain<T>(result: Result<T, ClientError>) -> Result<Option<T>, Status> {
     match result {
         Err(error) if error.outcome_unknown || error.code == Code::NameTaken => Ok(None),

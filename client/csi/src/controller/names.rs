@@ -8,8 +8,8 @@ use tonic::Status;
 use crate::errors::required;
 use crate::limits::NAME_BYTES_MAX;
 
-/// Substrings that a volume name must not contain, because Cairn treats such a volume as the leftover of a copy, import
-/// or restore.
+/// Substrings that a volume name chosen by the plugin must not contain. Cairn uses them to name the temporary volume of
+/// an unfinished copy, import or restore, and would mistake a CSI volume for one.
 const RESERVED: [&str; 3] = [".copying", ".importing-", ".restoring"];
 /// Name of the temporary snapshot from which a volume is cloned. A snapshot requested through CSI never gets this name.
 pub(super) const CLONE_SNAPSHOT: &str = "csi.copying";

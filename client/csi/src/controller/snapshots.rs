@@ -85,8 +85,9 @@ impl Controller {
         taken.await
     }
 
-    /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them. Records the current wait reason in
-    /// each of `locks`, for error messages.
+    /// Creates the snapshots in `request` and waits up to `SNAPSHOT_WAIT` for them to complete. Meanwhile records the
+    /// reason for the wait in each of the volume locks `turns`, so that a CSI call that reaches its deadline can report
+    /// it.
     pub(super) async fn take(
         &self,
         turns: &[VolumeGuard],
@@ -155,7 +156,8 @@ impl Controller {
         Err(uncertain_outcome())
     }
 
-    /// Makes one attempt to delete `snapshots`. A snapshot that still has clones is kept until they are gone (C7).
+    /// Makes one attempt to delete `snapshots`. The deletion of a snapshot that still has clones is deferred until they
+    /// are gone, because the clones read from it (rule C7).
     pub(super) async fn discard(&self, snapshots: Vec<admin::SnapshotSelector>) -> Result<(), ClientError> {
         let request = admin::DeleteSnapshotsRequest {
             snapshots,

@@ -18,8 +18,9 @@ use crate::v1::*;
 impl Controller {
     /// Fetches the metadata record of a volume, even if the volume is in the trash.
     ///
-    /// The metadata servers never report an id that they have not issued as nonexistent (rule M3), but CSI requires
-    /// `NOT_FOUND`. The plugin therefore returns `NOT_FOUND` itself, unless the cluster may have lost metadata.
+    /// For an id that they have never issued, the metadata servers return `Recovering` instead of "not found", because
+    /// the volume could exist in metadata that was lost (rule M3). CSI requires `NOT_FOUND`, so the plugin returns that
+    /// itself, unless the cluster status suggests that metadata was really lost.
     pub(super) async fn record(&self, handle: VolumeHandle) -> Result<admin::Volume, Status> {
         let request = admin::GetVolumeRequest::from(self.select(handle)?);
         let meta = self.acquire_permit().await;

@@ -1,5 +1,6 @@
-//! Queries the Kubernetes API server for a pod's *family*: the run of a KubeVirt VM, across all its live migrations, to
-//! which the pod belongs (C5).
+//! Queries the Kubernetes API server for a pod's *family*: the id of the KubeVirt VM instance that the pod runs, which
+//! stays the same across live migrations. Pods of one family may share a raw block volume, so that the VM can migrate
+//! (rule C5).
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -24,10 +25,10 @@ const LABEL: &str = "kubevirt.io/created-by";
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-/// Returns the family (the id of one run of a KubeVirt VM) of the pod named in a publish call's `context`, or `None` if
-/// the pod is not a VM.
+/// Returns the id of the KubeVirt VM instance that runs in the pod named in a CSI publish call's `context`, or `None`
+/// if the pod is not a VM. This id (the *family*) lets the source and target pods of a live migration share the volume.
 ///
-/// A failed lookup is an error and not `None`, because the VM would otherwise start but never be able to migrate.
+/// A failed lookup is an error and not `None`, because without the id the VM would start but never be able to migrate.
 pub(super) async fn of_pod(context: &BTreeMap<String, String>) -> Result<Option<String>, Status> {
     let fields = ["namespace", "name", "uid"].map(|it| context.get(&format!("csi.storage.k8s.io/pod.{it}")));
     let [Some(namespace), Some(name), Some(uid)] = fields else {

@@ -90,8 +90,8 @@ pub(super) fn has_failed(mount: &Entry) -> bool {
     mount.file_system.is_some() && (mount.has_stopped || read() == Err(Errno::IO))
 }
 
-/// Opens `device` and takes an exclusive `flock` on it. External tools inherit the lock, so the next call waits for a
-/// tool that has outlived a killed plugin.
+/// Opens `device` and takes an exclusive `flock` on it. Tools such as `e2fsck` inherit the lock, so if the plugin is
+/// killed and restarted while a tool still runs, the next CSI call waits for that tool to finish.
 fn lock(turn: &VolumeGuard, device: &Path) -> Result<File, Status> {
     turn.waits_for(format!("a program that has locked {}", device.display()));
     let file = File::open(device).map_err(internal_error(format!("open {}", device.display())))?;

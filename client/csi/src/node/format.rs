@@ -1,8 +1,9 @@
-//! Atomically formats an empty volume with a file system (C1, C2).
+//! Atomically formats an empty volume with a file system. The plugin may be killed at any moment (rule C1), and never
+//! formats a volume that has data (rule C2).
 //!
 //! `mkfs` must not write to the volume directly, because of this failure:
 //! 1. It writes part of the file system, and then the plugin's container or the node dies.
-//! 2. The volume has data but no file system. C2 forbids formatting it, so its pod waits forever.
+//! 2. The volume has data but no file system. The plugin must not format it again, so its pod waits forever.
 //!
 //! Instead, `mkfs` writes to a sparse file in memory. The plugin then writes a marker to the volume's first block,
 //! copies all other blocks, and finally overwrites the marker with the real first block, which holds the superblock. A
@@ -33,8 +34,9 @@ pub(super) const ZEROS: Block = [0; BLOCK_BYTES];
 /// A file system image, as its nonzero blocks with their byte offsets, in ascending order.
 type Image = Vec<(u64, Block)>;
 
-/// Returns the marker block that identifies an unfinished format of volume `id`. The marker includes the id, so a copy
-/// of it on another volume is not recognised.
+/// Returns the marker that is written to the first block of volume `id` while it is being formatted, to identify an
+/// unfinished format. The marker includes the id, so that a copy of it on another volume does not cause that volume to
+/// be formatted.
 pub(super) fn mark(id: VolumeHandle) -> Block {
     let mut block = ZEROS;
     let text = format!("cairn csi is formatting volume {id}\n");

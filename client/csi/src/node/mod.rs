@@ -22,7 +22,8 @@ use crate::locks::{Call, VolumeGuard, VolumeLocks};
 use crate::v1::node_service_capability::{Rpc, Type, rpc};
 use crate::v1::*;
 
-/// The CSI Node service, which mounts volumes on one host. Needs the host's export process, but no credential.
+/// The CSI Node service, which mounts volumes on one host. It obtains block devices from the host's export process over
+/// a local socket, so it needs no cluster credential.
 pub struct Node {
     name: String,
     export_dir: PathBuf,
@@ -31,8 +32,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates the Node service. `name` is the host's name in Kubernetes or Nomad, `export_dir` is the directory of the
-    /// host's export, and `driver` is the kernel block driver to use.
+    /// Creates the Node service. `name` is the host's name in Kubernetes or Nomad, `export_dir` is the directory with
+    /// the control socket of the host's export process (which provides the block devices), and `driver` is the kernel
+    /// block driver to use.
     pub fn new(name: String, export_dir: PathBuf, driver: Driver) -> Node {
         Node {
             name,

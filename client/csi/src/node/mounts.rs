@@ -14,7 +14,8 @@ use tonic::Status;
 use super::internal_error;
 use crate::capability::FileSystem;
 
-/// The mount table of this process, oldest mount first. Reading it does not access any disk (C10).
+/// The mount table of this process, oldest mount first. Reading it does not access any disk, so a stalled volume cannot
+/// block the CSI call (rule C10).
 pub(super) struct Table(Vec<Entry>);
 
 /// One mount, parsed from a line of `/proc/self/mountinfo`; see proc(5).

@@ -22,9 +22,9 @@ use crate::locks::VolumeGuard;
 use crate::v1::volume_usage::Unit;
 use crate::v1::{CapacityRange, NodeExpandVolumeResponse, NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
 
-/// Label of the block devices that the plugin attaches for file systems; `RAW` labels those for raw block volumes. The
-/// plugin touches no other devices. The labels differ so that no pod gets raw write access underneath a mounted file
-/// system.
+/// Label with which the plugin tags, in the export process, the block devices that it attaches for file systems. `RAW`
+/// is the label for raw block volumes. The plugin ignores devices with other labels. Using two labels keeps the two
+/// uses from sharing a device, which would give a pod raw write access underneath a mounted file system.
 const MOUNTED: &str = "csi";
 const RAW: &str = "csi-raw";
 
@@ -232,8 +232,9 @@ impl Volume {
         Ok((entry.ok_or_else(|| self.not_at(staging))?, true))
     }
 
-    /// Grows the file system to fill its device (rule C9). A failure is only logged, so that the pod can still access
-    /// its data; `expand` reports such failures.
+    /// Grows the file system to fill its device, since the volume may be larger than its file system after a clone or
+    /// an interrupted expansion (rule C9). A failure is only logged, so that the pod can still access its data;
+    /// `expand` reports such failures.
     fn try_to_grow(&self, entry: &Entry) {
         if !entry.is_read_only
             && let Err(status) = file_system::grow(&self.guard, entry)
@@ -242,8 +243,8 @@ impl Volume {
         }
     }
 
-    /// Attaches the volume as a raw block device and returns the device's path (rules C5 and C6). The export returns
-    /// the same device for identical requests.
+    /// Attaches the volume as a raw block device, read-only if `is_read_only` is set, and returns the device's path
+    /// (rules C5 and C6). Idempotent: the host's export process returns the same device for identical requests.
     fn raw_device(
         &self,
         mode: Mode,
@@ -300,8 +301,9 @@ impl Volume {
         }
     }
 
-    /// Removes the volume's unused devices and returns `result` (rule C3). If a device cannot be removed, an error in
-    /// `result` becomes the retryable `UNAVAILABLE`, because no unstage call follows a final error.
+    /// Removes the volume's block devices that no mount uses, and returns `result`, the outcome of the CSI call (rule
+    /// C3). If a device cannot be removed, an error in `result` becomes the retryable `UNAVAILABLE`: after a final
+    /// error the kubelet sends no unstage call, so the device would keep the volume attached forever.
     fn clean_up_after(&self, result: Result<(), Status>) -> Result<(), Status> {
         let Err(left) = self.remove_unused_devices() else {
             return result;

@@ -35,17 +35,17 @@ const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
 pub(super) enum Command {
-    /// Opens a volume or snapshot without claiming it. During a take-over its description is already known and is
-    /// passed in.
+    /// Opens a volume or snapshot without yet claiming ownership of it. The last field is its description if that is
+    /// already known, as when this process is taking over from an older export process.
     Open(String, Lookup, Option<Box<VolumeDescription>>),
-    /// Claims the volume for this block device as soon as the volume is open.
+    /// Claims ownership of the volume for this block device, as soon as the volume is open.
     Claim(BlockDevice),
     /// Serves a kernel socket. The fields are the socket, bytes already read from it, the read-only flag, and a channel
     /// that fires once the socket has closed and all its operations have finished. The channel carries whether the
     /// kernel removed the device.
     Serve(UnixStream, Vec<u8>, bool, oneshot::Sender<bool>),
     Submit(VolumeOp, Reply),
-    /// Fails all current and future requests, and records the given reason.
+    /// Fails all current and future I/O requests of the block device, and records the given reason.
     Fail(String),
     /// Releases the volume; must follow [`Command::Fail`]. The channel fires once the metadata servers have recorded the
     /// release.
@@ -65,23 +65,25 @@ pub(super) struct Status {
     pub(super) reason: String,
     /// Size of the volume in bytes.
     pub(super) size: u64,
-    /// Whether I/O is making progress: a kernel socket is connected, and it is either idle or completed a request since
-    /// the last tick.
+    /// Whether I/O is making progress: a kernel socket is connected, and it is either idle or has completed a request
+    /// since the last periodic timer tick.
     pub(super) is_progressing: bool,
 }
 
 /// Controls a block device's connection from the tokio runtime. Dropping the handle closes the connection without
 /// telling the metadata servers that the guest has left.
 pub(super) struct Handle {
-    /// Commands for the connection. Frontend messages are not used, because they are lost while a frontend moves to its
-    /// volume's thread. The channel can be unbounded because each control call sends only a few commands.
+    /// Sends commands to the block device's connection. The driver's own messaging is not used, because its messages
+    /// are lost while a connection moves to its volume's I/O thread. The channel can be unbounded because each control
+    /// request sends only a few commands.
     commands: mpsc::UnboundedSender<Command>,
     pub(super) status: watch::Receiver<Status>,
 }
 
 impl Handle {
-    /// Starts a new connection. For a device restored from its record file, `disk` registers its volume for take-overs
-    /// up front, because that volume may never be opened.
+    /// Starts the connection that serves one block device. For a device restored from its record file, `disk`
+    /// identifies its volume. It is registered at once, so that a new export process that takes over from this one
+    /// learns of the volume even if it was never opened.
     pub(super) fn start(export: &Arc<ExportState>, disk: Option<Disk>) -> Handle {
         let member = export.connections.add();
         if let Some(disk) = disk {
@@ -177,7 +179,7 @@ struct KernelSocket {
     /// Whether the socket has failed or closed. A broken socket is no longer read or written.
     is_broken: bool,
     is_removed: bool,
-    /// Whether a request has completed since the last tick.
+    /// Whether a request on this socket has completed since the last periodic timer tick.
     has_completed: bool,
     ended: oneshot::Sender<bool>,
 }
@@ -373,7 +375,8 @@ impl Connection {
         }
     }
 
-    /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
+    /// While the volume is being handed over to a new export process, reports that this connection is quiescent and
+    /// offers its kernel socket for transfer. Does nothing until the last in-flight request has been answered.
     fn report_quiescent(&mut self, cx: &Context<'_>) {
         let Some((link, guest)) = self.socket.as_mut().zip(self.guest.as_ref()) else {
             return self.registration.report_quiescent(cx);

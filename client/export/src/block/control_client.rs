@@ -14,8 +14,8 @@ use super::{AttachOutcome, AttachRequest, Device, kernel};
 use crate::control::{AttachError, exchange};
 use crate::limits::{BLOCK_CALL_DEADLINE, BLOCK_STEP_DEADLINE, CONTROL_DEADLINE};
 
-/// A block device request on the control socket. Devices are identified by guest name, because the kernel reuses `/dev`
-/// paths.
+/// A request about block devices, sent over the export's control socket. Devices are identified by their unique
+/// generated name (`Device::guest`), because the kernel reuses `/dev` paths.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum BlockRequest {
@@ -35,8 +35,8 @@ async fn send<T: DeserializeOwned>(dir: &Path, call: BlockRequest) -> Result<T, 
     exchange(dir, json!({ "block": call }), "block", deadline).await
 }
 
-/// Creates a block device. Idempotent: if a device for an identical request exists and is not lost, returns that
-/// device, grown to the volume's current size.
+/// Creates a block device. Idempotent: if a device for an identical request exists and has not failed permanently,
+/// returns that device, grown to the volume's current size.
 ///
 /// # Errors
 /// Another guest is using the volume, the volume or snapshot does not exist, the cluster does not respond, or this host
@@ -47,7 +47,8 @@ pub async fn attach(dir: &Path, request: &AttachRequest) -> Result<AttachOutcome
     Ok(attached)
 }
 
-/// Lists the block devices. Works without the cluster, and falls back to the record files if the export is not running.
+/// Lists the block devices of the export whose sockets are in `dir`. Works without the cluster. If the export is not
+/// running, reads the state file that it keeps for each device.
 ///
 /// # Errors
 /// No export has created devices in `dir`, or the caller lacks permission to list them.
@@ -62,7 +63,7 @@ pub async fn list(dir: &Path) -> Result<Vec<Device>, AttachError> {
 /// Resizes a block device to the current size of its volume.
 ///
 /// # Errors
-/// The device does not exist or is lost, or the cluster does not respond.
+/// The device does not exist or has failed permanently (`State::Lost`), or the cluster does not respond.
 pub async fn grow(dir: &Path, device: &Path) -> Result<Device, AttachError> {
     let device: Device = send(dir, BlockRequest::Grow(find(dir, device).await?.guest)).await?;
     scan(&device).await;
@@ -104,8 +105,8 @@ async fn find(dir: &Path, path: &Path) -> Result<Device, AttachError> {
     found.ok_or(AttachError::NotAttached)
 }
 
-/// Removes a block device while the export is unavailable. Its record file is kept, so that the next export notifies
-/// the metadata servers that the guest has left.
+/// Removes a block device while the export is unavailable. The device's state file is kept, so that the next export
+/// process finds it and notifies the metadata servers that the device no longer uses its volume.
 async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> Result<Device, AttachError> {
     let records = RecordDir::of(dir);
     let mut all = records.load().map_err(|_| error)?.into_iter();
@@ -117,8 +118,9 @@ async fn remove_without_export(dir: &Path, path: &Path, error: AttachError) -> R
     Ok(record.device)
 }
 
-/// Opens the block device once, because the first open after a resize reads the partition table. Without udev, that
-/// first open could otherwise happen during a detach, which would then depend on the cluster.
+/// Opens the block device once, because the first open after a resize makes the kernel read the partition table.
+/// Without udev, that first open could otherwise happen during a detach, whose reads would then hang if the cluster is
+/// unreachable.
 async fn scan(device: &Device) {
     let _ = run_detached(device, |it| {
         std::fs::File::open(&it.path).map(drop).map_err(AttachError::from)

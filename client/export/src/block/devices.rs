@@ -37,14 +37,15 @@ pub(crate) struct Devices {
 #[derive(Default)]
 struct Table {
     by_guest: BTreeMap<String, Arc<Supervisor>>,
-    /// Records of devices that this process has found but does not serve yet.
+    /// Saved state of block devices that this process has found in its directory but does not serve yet.
     unserved: Vec<Record>,
     /// Per-disk locks that serialize attach requests.
     attach_locks: BTreeMap<DiskId, Weak<tokio::sync::Mutex<()>>>,
 }
 
 impl Devices {
-    /// Loads the device records in `dir` and resumes serving those devices under their previous guest names (B1).
+    /// Loads the saved state of the block devices in `dir`, and resumes serving them. Each device keeps its previous
+    /// guest name, so the cluster treats it as the same user of its volume (B1).
     pub(crate) fn start(export: Arc<ExportState>, dir: &Path, cluster: ClusterId) -> io::Result<Arc<Devices>> {
         let records = RecordDir::of(dir);
         let found = create_private_dir(&records.0, 0o700).and_then(|()| records.load());
@@ -79,7 +80,7 @@ impl Devices {
         Ok(devices)
     }
 
-    /// Reloads the record files and remembers the devices that this process does not serve yet.
+    /// Rereads the block devices' state files, and remembers the devices that this process does not serve yet.
     pub(crate) fn reload_records(&self) -> io::Result<()> {
         let mut found = self.records.load()?;
         let mut table = self.table();
@@ -89,8 +90,9 @@ impl Devices {
         Ok(())
     }
 
-    /// Starts serving the recorded devices whose volume id satisfies `is_given`. `parcels` holds their kernel sockets,
-    /// if the old process has passed them in a take-over.
+    /// Starts serving the block devices found in state files whose volume id satisfies `is_given`. When this process
+    /// takes over from an older export process, `parcels` holds the kernel sockets that the old process has passed, and
+    /// `prepared` the volume descriptions fetched in advance.
     pub(crate) fn adopt(
         self: &Arc<Self>,
         is_given: impl Fn(u64) -> bool,
@@ -130,7 +132,8 @@ impl Devices {
         }
     }
 
-    /// Resumes service after a failed take-over, including the devices that had already moved to the new process.
+    /// Resumes serving the block devices after a new export process has failed to take over from this one. Includes the
+    /// devices that had already moved to the new process.
     pub(crate) async fn resume_serving(self: &Arc<Self>) {
         // A resize that blocked `begin_shutdown` may still be running, so take the write lock only if necessary.
         if *self.is_shutting_down.read().await {
@@ -142,7 +145,8 @@ impl Devices {
         }
     }
 
-    /// Waits for the resizes in progress and prevents new ones from starting.
+    /// Prepares the block devices for the export's shutdown: waits for resizes in progress, and prevents new ones from
+    /// starting.
     pub(crate) async fn begin_shutdown(&self) {
         *self.is_shutting_down.write().await = true;
     }
@@ -243,8 +247,8 @@ impl Devices {
         }
     }
 
-    /// Validates `request` as far as possible before the volume is taken from any other guest. Returns the name and
-    /// lookup key of the volume.
+    /// Validates `request` as far as possible up front, so that a request that is going to fail does not take the
+    /// volume from another guest. Returns the name and lookup key of the volume.
     async fn check(&self, request: &AttachRequest) -> Result<(String, Lookup), AttachError> {
         let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
         if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {
@@ -267,8 +271,8 @@ impl Devices {
         }
     }
 
-    /// Opens a volume or snapshot on a new connection. As a side effect, all its users in this export learn its current
-    /// size.
+    /// Opens a volume or snapshot on a new block device connection. Returns the connection's handle and the disk's id
+    /// and name. As a side effect, all users of the disk in this export learn its current size.
     async fn open(&self, name: String, lookup: Lookup) -> Result<(Handle, DiskId, String), AttachError> {
         let handle = Handle::start(&self.export, None);
         handle.send(Command::Open(name, lookup, None));
@@ -355,7 +359,8 @@ impl Devices {
     }
 }
 
-/// Returns whether the existing device of `keeper` can be reused for the request described by `new`.
+/// Returns whether the existing block device supervised by `keeper` can be reused for the attach request described by
+/// `new`: the volume and options must match, and the device must not have failed permanently.
 fn is_reusable(keeper: &Supervisor, new: &Record) -> bool {
     let key = |it: &Record| {
         let Device {

@@ -55,10 +55,11 @@ pub struct AttachRequest {
     pub disk: Disk,
     /// Kernel driver to use for the block device.
     pub driver: Driver,
-    /// Whether the block device is read-only. A read-only device never takes the volume away from another guest.
+    /// Whether the block device is read-only. A read-only device never takes exclusive ownership of the volume, so it
+    /// does not fence a guest that is using it.
     pub read_only: bool,
-    /// Name of a family (one run of a VM across its live migrations). If a running guest of this family is using the
-    /// volume, the new device may read alongside it as a follower (rule D8).
+    /// Name of the family, an id that a VM keeps across its live migrations. If a running guest with this family name
+    /// owns the volume, the new block device may read alongside it, and takes ownership with its first write (rule D8).
     pub family: Option<String>,
     /// Whether to take the volume over even if another guest that is still running is using it.
     pub force: bool,
@@ -88,8 +89,8 @@ pub enum State {
     Serving,
     /// I/O requests block until the export or the metadata servers are available.
     Waiting,
-    /// The device serves reads while another guest of its family (the same VM before a live migration) owns the volume.
-    /// The device's first write takes the volume over.
+    /// The block device is the target of a live migration: it serves reads while the migration source (a guest with the
+    /// same `family` name) still owns the volume. The device's first write takes ownership.
     Following,
     /// All I/O requests fail, permanently.
     Lost,
@@ -100,7 +101,8 @@ pub enum State {
 pub struct Device {
     /// Path of the device node in `/dev`. After a detach the path may be reused for another device.
     pub path: PathBuf,
-    /// Guest name under which the block device uses the volume. Unique: never reused for another device.
+    /// Generated name by which the cluster identifies this block device as a user (guest) of the volume. Unique: never
+    /// reused for another device.
     pub guest: String,
     /// Name of the volume or snapshot at the time of the most recent attach.
     pub name: String,
@@ -115,7 +117,8 @@ pub struct Device {
     pub driver: Driver,
     /// Whether the block device rejects writes.
     pub read_only: bool,
-    /// Family (one run of a VM across its live migrations) given in the attach request. See [`AttachRequest::family`].
+    /// Family name (an id that a VM keeps across its live migrations) given in the attach request. See
+    /// [`AttachRequest::family`].
     pub family: Option<String>,
     /// Caller-chosen label given in the attach request. See [`AttachRequest::label`].
     pub label: String,

@@ -12,10 +12,11 @@ use super::{Device, State, kernel};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// The block device. Its path is empty while the kernel has no device for it, and its stored state is `Waiting` or
-    /// `Lost`.
+    /// Description of the block device. Its path is empty while the kernel has no device for it. Its `state` is stored
+    /// only as `Waiting` or `Lost` (permanently failed).
     pub(super) device: Device,
-    /// Layer number of the snapshot that the device exposes. `None` for a live volume.
+    /// Number of the layer that identifies, within its volume, the snapshot that the block device exposes. `None` if
+    /// the device exposes the live volume.
     pub(super) snapshot: Option<u32>,
     /// Whether a detach has started. The kernel still shows the device until its last user closes it.
     pub(super) is_removed: bool,
@@ -38,8 +39,8 @@ impl Record {
         !self.is_removed && !self.device.path.as_os_str().is_empty()
     }
 
-    /// Returns the device's description for the case that no process is serving it. `why` becomes the reason, unless
-    /// the device is lost.
+    /// Returns the block device's description for the case that no export process is serving it. Sets its `reason` to
+    /// `why`, unless the device has already failed permanently (`State::Lost`).
     pub(super) fn unserved_device(self, why: &str) -> Device {
         let mut device = self.device;
         device.size = kernel::size(&device).unwrap_or_default();
@@ -50,7 +51,8 @@ impl Record {
     }
 }
 
-/// The directory that holds the block device record files.
+/// The directory that holds one state file (record) per block device, from which the next export process resumes
+/// serving the devices.
 #[derive(Clone)]
 pub(super) struct RecordDir(pub(super) PathBuf);
 
@@ -59,7 +61,8 @@ impl RecordDir {
         RecordDir(export_dir.join("block"))
     }
 
-    /// Reads all record files. Each device's path is set to where the kernel currently shows its guest name (B2).
+    /// Reads the state files of all block devices. Each device's `/dev` path is looked up afresh in sysfs by its unique
+    /// guest name, because the kernel reuses paths (B2).
     pub(super) fn load(&self) -> io::Result<Vec<Record>> {
         let mut records = Vec::new();
         let mut paths = kernel::paths_by_guest()?;

@@ -19,7 +19,8 @@ use crate::AttachError;
 use crate::limits::{BLOCK_RELEASE_DEADLINE, BLOCK_RETRY_PAUSE, BLOCK_STEP_DEADLINE};
 use crate::shared::GaugeGuard;
 
-/// Receiver that fires when a kernel socket has closed. See [`Command::Serve`].
+/// Receiver that fires when the NBD socket between the export and the kernel has closed. The value is true if the
+/// kernel has removed the device. See [`Command::Serve`].
 pub(super) type Hangup = oneshot::Receiver<bool>;
 
 pub(super) struct Supervisor {
@@ -60,7 +61,8 @@ impl Supervisor {
         device
     }
 
-    /// Applies `change` to the device's record and saves it. Does nothing if the device is being removed.
+    /// Applies `change` to the block device's persistent record, and saves it to its file. Does nothing if the device
+    /// is being removed.
     pub(super) fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut record = self.record();
         if record.is_removed {
@@ -84,8 +86,9 @@ impl Supervisor {
         }));
     }
 
-    /// Creates the block device in the order of B1: write the record, claim the volume, create the kernel device. Also
-    /// returns whether the volume contains data.
+    /// Creates the block device in three steps: saves its state file, claims ownership of the volume, and creates the
+    /// kernel device. This order lets the next export process clean up after a crash (B1). Returns a receiver that
+    /// fires when the kernel's socket closes, and whether the volume may contain data.
     pub(super) async fn create(&self, plug: PlugPolicy) -> Result<(Hangup, bool), AttachError> {
         self.update_record(|_| ())?;
         self.claim(plug);
@@ -98,8 +101,8 @@ impl Supervisor {
         Ok((hangup, has_data))
     }
 
-    /// Waits until the device is being served and its status satisfies `is_met`. Fails if the device is lost, or on
-    /// timeout.
+    /// Waits until the block device is being served and its status satisfies `is_met`. Fails if the device has failed
+    /// permanently (`State::Lost`), or on timeout.
     async fn wait_served(&self, is_met: impl Fn(&Status) -> bool) -> Result<Status, AttachError> {
         let is_decided = |it: &Status| it.state == State::Lost || (it.state != State::Waiting && is_met(it));
         let status = wait(&self.handle, is_decided).await?;
@@ -164,8 +167,9 @@ impl Supervisor {
         self.in_kernel(resize).await
     }
 
-    /// Marks the device as lost and releases its volume. The record is updated first, because after the release the
-    /// metadata servers no longer remember that this guest name is lost.
+    /// Makes all I/O of the block device fail permanently (`State::Lost`), and releases its volume. The state is saved
+    /// first: the release makes the metadata servers forget this device, so only its state file then stops a restarted
+    /// export from claiming the volume for it again.
     pub(super) async fn retire(&self, why: &str) -> io::Result<()> {
         self.mark_lost(why)?;
         self.release_volume().await;
@@ -193,8 +197,8 @@ impl Supervisor {
         self.released.get_or_init(say).await;
     }
 
-    /// Removes the kernel's device, releases the volume and deletes the record. Each step is idempotent, so a later
-    /// export process can finish an interrupted removal.
+    /// Removes the kernel's block device, releases the volume and deletes the device's state file. Each step is
+    /// idempotent, so a later export process can finish an interrupted removal.
     pub(super) async fn remove(&self) -> io::Result<()> {
         // Ignore errors: a full file system must not prevent the removal.
         let _ = self.update_record(|record| record.is_removed = true);

@@ -19,11 +19,13 @@ use tokio::sync::{Notify, watch};
 use crate::limits::CONTROL_BYTES_MAX;
 use crate::shared::ExportState;
 
-/// Freeze orders in progress, keyed by order id.
+/// Freezes of guest file systems that the metadata leader has ordered for snapshots and that are in progress, keyed by
+/// order id.
 #[derive(Default)]
 pub(super) struct Freezes(BTreeMap<String, Freeze>);
 
-/// One freeze in progress. Dropping this value closes the connection to the helper service, which thaws the guest.
+/// One freeze of a guest's file systems, in progress for a snapshot. Dropping this value closes the connection to the
+/// `cairn-libvirt` helper service, which then thaws the guest.
 struct Freeze {
     thaw: Arc<Notify>,
     response: watch::Receiver<Option<FreezeAnswer>>,
@@ -41,8 +43,8 @@ impl Freezes {
             .collect()
     }
 
-    /// Synchronizes with `orders`, the leader's complete list of open freeze orders: starts new ones, thaws where
-    /// requested, and drops the rest.
+    /// Synchronizes the guest freezes in progress with `orders`, the metadata leader's complete list of guests to
+    /// freeze for snapshots. Starts new freezes, thaws where requested, and abandons freezes that are no longer listed.
     pub(super) fn reconcile(&mut self, export: &Arc<ExportState>, orders: Vec<FreezeOrder>) {
         let mut former = std::mem::take(&mut self.0);
         for order in orders {

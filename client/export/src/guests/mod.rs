@@ -34,8 +34,9 @@ pub struct Libvirt {
     pub helper_socket: PathBuf,
 }
 
-/// Runs the background tasks for VMs (reports, process scans, reconnects) for the lifetime of the export. During a
-/// take-over they run only in the process that accepts connections.
+/// Runs the background tasks for this host's VMs, for the lifetime of the export: reporting them to the metadata
+/// leader, scanning for QEMU processes, and reconnecting disks. While a new export process takes over from an old one,
+/// the tasks run only in the process that accepts connections.
 pub(crate) async fn run_background_tasks(export: Arc<ExportState>, meta: MetaClient, id: ExportId) {
     let meta = meta.with_deadline(GUEST_REPORT_DEADLINE);
     loop {

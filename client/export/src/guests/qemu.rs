@@ -12,14 +12,14 @@ use crate::{ExportConfig, SocketAccess};
 
 #[derive(Default)]
 pub(super) struct ProcessScanner {
-    /// Process ids found by the last two full scans, oldest first. Any process newer than the older scan is rechecked,
-    /// because it may still exec QEMU.
+    /// Process ids found by the last two full scans of `/proc`, oldest first. A process missing from the older set is
+    /// inspected again on every scan, because it is recent and may still exec QEMU.
     seen: [BTreeSet<u32>; 2],
 }
 
 impl ProcessScanner {
-    /// Returns the names of the sockets that QEMU processes need. Long-running processes are reread only if `is_full`
-    /// is set.
+    /// Returns the names of this export's vhost-user sockets that appear on the command lines of QEMU processes.
+    /// Inspects only recently started processes, unless `is_full` is set.
     pub(super) fn needed_sockets(&mut self, config: &ExportConfig, is_full: bool) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         let Some(dir) = config
@@ -61,8 +61,9 @@ impl ProcessScanner {
     }
 }
 
-/// Returns whether the process with this `/proc/PID/status` text has permission to connect to the sockets. Other users
-/// must not be able to exhaust the socket limit.
+/// Returns whether the process with this `/proc/PID/status` text has permission to connect to the vhost-user sockets.
+/// Sockets are created only for such processes, so that other users cannot exhaust the socket limit with fake command
+/// lines.
 fn may_connect(status: &str, own_user: u32, socket: SocketAccess) -> bool {
     let has = |key: &str, id: u32| {
         let line = status.lines().find_map(|line| line.strip_prefix(key));

@@ -36,8 +36,8 @@ pub(super) async fn run(export: &ExportState) {
     }
 }
 
-/// Gives QEMU a new connection for `socket` through the helper service. Returns false if the libvirt domain no longer
-/// has the disk.
+/// Gives QEMU a new connection for the vhost-user socket named `socket`, through the `cairn-libvirt` helper service.
+/// Returns false if the libvirt domain `link` has exited or no longer has the disk.
 async fn reconnect(export: &ExportState, socket: &str, link: DomainProcess) -> io::Result<bool> {
     let (Some(libvirt), Some(sockets)) = (&export.config.libvirt, export.vhost_sockets.get()) else {
         return Ok(false);

@@ -22,11 +22,12 @@ use crate::limits::{RECONNECT_PAUSE, REMEMBERED_MAX, SIZE_GUESSED_AFTER, START_R
 #[derive(Debug)]
 pub(crate) struct Roster {
     is_for_libvirt: bool,
-    /// File in which the roster is persisted, as lines of `size NAME BYTES`, `guest VOLUME GUEST PROCESS` and `link
-    /// SOCKET GUEST PROCESS USER`.
+    /// File in which the known disk sizes, guests and socket users are persisted, as lines of `size NAME BYTES`, `guest
+    /// VOLUME GUEST PROCESS` and `link SOCKET GUEST PROCESS USER`.
     file: Option<Mutex<PathBuf>>,
     state: Mutex<State>,
-    /// Signalled when there is a change that should be reported to the metadata leader at once.
+    /// Signalled when a disk is plugged into or unplugged from a guest, so that the change is reported to the metadata
+    /// leader at once.
     pub(super) changed: Notify,
 }
 
@@ -36,11 +37,11 @@ struct State {
     plugged: Slab<(String, String)>,
     /// Name and size in bytes of each disk opened on this host, most recent last.
     sizes: Vec<(String, u64)>,
-    /// Guests that the metadata servers may still have on record, each with its process id and whether that process has
-    /// exited.
+    /// Guests that the metadata servers may still list as the user of a volume, each with its process id and whether
+    /// that process has exited.
     guests: BTreeMap<(VolumeId, GuestName), (u32, bool)>,
-    /// For each socket: the libvirt domain that last connected, a token that is alive while it is connected, and the
-    /// time of the next reconnect attempt.
+    /// For each vhost-user socket name: the libvirt domain that last connected, a weak reference that is alive while it
+    /// is connected, and the time of the next reconnect attempt.
     links: BTreeMap<String, (DomainProcess, Weak<()>, Option<Instant>)>,
     is_unsaved: bool,
     /// Time of the metadata leader's last response, or of the export's start if there has been none.
@@ -110,7 +111,8 @@ impl Roster {
         roster
     }
 
-    /// Loads the roster saved by the previous export process. Must be called before this process has any connection.
+    /// Loads the disk sizes, guests and socket users saved by the previous export process. Must be called before this
+    /// process has any connection.
     pub(crate) fn load(&self) {
         let Some(file) = &self.file else { return };
         let text = fs::read_to_string(&*file.lock().unwrap_or_else(PoisonError::into_inner));
@@ -156,8 +158,8 @@ impl Roster {
         connected
     }
 
-    /// Returns the disconnected socket that is most overdue for a reconnect attempt, if any, and schedules its next
-    /// attempt.
+    /// Returns the vhost-user socket whose libvirt domain has disconnected and is most overdue for a reconnect attempt,
+    /// if any, along with that domain. Schedules the socket's next attempt.
     pub(super) fn next_broken_link(&self) -> Option<(String, DomainProcess)> {
         let mut state = self.state();
         let now = Instant::now();
@@ -239,7 +241,8 @@ impl Roster {
         .collect()
     }
 
-    /// Records a response from the metadata leader, and removes the dead guests that the leader no longer tracks.
+    /// Records that the metadata leader has responded to a guest report. Stops tracking the exited guests in
+    /// `forgotten`, which the leader no longer lists either.
     pub(super) fn handle_response(&self, forgotten: &[DeadGuest]) {
         let mut state = self.state();
         state.last_response_at = Instant::now();

@@ -13,7 +13,8 @@ use crate::shared::ExportState;
 pub(crate) struct Acceptor {
     export: Arc<ExportState>,
     listener: Listener,
-    /// Whether accepting is suspended until the next tick. Meanwhile clients wait in the listen queue.
+    /// Whether accepting connections is suspended until the next periodic timer tick. Meanwhile clients wait in the
+    /// listen queue.
     is_stalled: bool,
 }
 

@@ -33,7 +33,8 @@ use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
 use crate::shared::{ExportState, GaugeGuard};
 use crate::takeover::{Registration, VolumeArrived};
 
-/// Tag of the one-byte read with which the export reclaims the volume after a take-over.
+/// Tag of the one-byte read that the export submits for a connection inherited from an older export process. The read
+/// makes this process claim ownership of the volume for the connection's guest.
 const CLAIM: Tag = Tag(usize::MAX);
 
 enum Stage {
@@ -50,14 +51,15 @@ pub(super) struct Connection {
     authorization: Authorization,
     /// Key of this connection's slot in the export's connection limit. `None` until the client is authorized.
     slot: Option<usize>,
-    /// Whether this unauthenticated peer's rejection has already been counted and logged.
+    /// Whether this client has been refused, and the refusal has already been counted and logged.
     was_refused: bool,
     stage: Stage,
     /// Handshake bytes waiting to be sent.
     outbox: Outbox,
     /// Name of the volume or snapshot that the client requested most recently.
     name: String,
-    /// Guest ID from the most recently requested export name, if that had the form `VOLUME:ID`.
+    /// The `ID` of the most recently requested export name, if that had the form `VOLUME:ID`. Clients use this id to
+    /// identify their guest across connections.
     id: Option<String>,
     /// Time at which to retry the volume lookup, because the metadata servers have not responded.
     describe_at: Option<Time>,
@@ -69,8 +71,8 @@ pub(super) struct Connection {
     bitmaps_of: Option<DiskId>,
     /// Whether the client's `NBD_CMD_DISC` has been received.
     received_disc: bool,
-    /// Number of further reads that may be probes, which do not take the volume from its holder. Any other operation
-    /// except a flush resets it to 0.
+    /// Number of further reads that may be served as probes, that is, without taking the volume from its current
+    /// holder. Any operation other than a probe or a flush resets it to 0.
     probes: u32,
     /// Deadline for the client's next bytes during the handshake. An unauthenticated peer must have authenticated by
     /// this time.
@@ -78,7 +80,7 @@ pub(super) struct Connection {
     closing: Option<CloseReason>,
     guest: Guest,
     registration: Registration,
-    /// Connection state received from the old process in a take-over, kept until the volume is open.
+    /// Connection state received from the previous export process during a live restart, kept until the volume is open.
     adopted: Option<Box<crate::takeover::Connection>>,
     is_claiming: bool,
 }
@@ -92,14 +94,16 @@ enum EndReason {
     Io(#[from] io::Error),
     #[error("the client said nothing for {} s", HANDSHAKE_IDLE.as_secs())]
     TimedOut,
-    /// A newer connection has claimed the volume (rule D4).
+    /// A newer connection has taken ownership of the volume. This one is closed so that its delayed writes cannot
+    /// overwrite newer data (rule D4).
     #[error("a newer connection has got the volume: the client must connect again")]
     Superseded,
     #[error("this server is shutting down")]
     Shutdown,
     #[error("{0}")]
     Full(OpenError),
-    /// An unauthenticated peer has exceeded one of its limits.
+    /// An unauthenticated peer has exceeded a limit on such peers: on time, on bytes sent, or on their number. The text
+    /// says which.
     #[error("{0}")]
     Unauthenticated(&'static str),
     #[error("{0}")]

@@ -17,7 +17,8 @@ use crate::limits::{
 pub(super) enum Client {
     User(u32),
     Certificate(Fingerprint),
-    /// A TCP client without a certificate, allowed by `plain_tcp`.
+    /// A TCP client without a certificate, identified by its IP address. Such clients are allowed only with the
+    /// `plain_tcp` setting.
     Address(IpAddr),
 }
 
@@ -29,7 +30,8 @@ struct ConnectionSlot {
     disk: Option<DiskId>,
 }
 
-/// The table of NBD connection slots. Errors from its methods are messages for the client.
+/// The table of an export's authorized NBD connections, one slot each, which enforces the connection limits. Errors
+/// from its methods are messages for the client.
 #[derive(Default)]
 pub(super) struct ConnectionSlots(Slab<ConnectionSlot>);
 
@@ -41,8 +43,8 @@ impl ConnectionSlots {
             .filter(move |place| place.client == client)
     }
 
-    /// Allocates one of `total` connection slots and returns its key. As in a [`cairn_trust::pool`], a client must hold
-    /// fewer slots than are still free.
+    /// Allocates one of `total` connection slots to `client` and returns its key. As in a [`cairn_trust::pool`], this
+    /// fails unless the client holds fewer slots than are still free, so that one client cannot take them all.
     pub(super) fn acquire(&mut self, total: usize, client: Client, process: Option<u32>) -> Result<usize, String> {
         let all = self.0.len();
         let own = self.of(client).count();
@@ -68,8 +70,9 @@ impl ConnectionSlots {
         Ok(self.0.insert(ConnectionSlot { client, process, disk }))
     }
 
-    /// Assigns slot `key` to `disk`, enforcing the per-volume and snapshot limits. For a read-only disk the per-volume
-    /// limit applies per process, because many VMs of one user may read the same image.
+    /// Records that the connection in slot `key` has selected `disk`. Fails if the client would exceed its limit on
+    /// connections per volume, or on open snapshots. For a read-only disk the per-volume limit applies per process,
+    /// because many VMs of one user may read the same image.
     pub(super) fn assign_disk(&mut self, key: usize, disk: DiskId, is_read_only: bool) -> Result<(), String> {
         // Clear the slot so that it does not count against itself. After a rejection the client cannot continue with
         // its previous disk anyway.

@@ -23,8 +23,8 @@ pub(super) type Response = Result<(), String>;
 pub(crate) struct Channel(pub(super) UnixStream);
 
 impl Channel {
-    /// Checks that the peer runs as the same user. Even root is rejected, because the export's next run could not use
-    /// files created by root.
+    /// Checks that the other export process runs as the same user. Even root is rejected, because a later export
+    /// process of the normal user could not use files created by root.
     pub(super) fn check_user(&self) -> io::Result<()> {
         match (cairn_wire::local::peer_user(&self.0)?, geteuid().as_raw()) {
             (peer, own) if peer == own => Ok(()),

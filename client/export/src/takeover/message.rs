@@ -13,12 +13,13 @@ use serde::{Deserialize, Serialize};
 /// Take-over protocol versions that this build supports.
 pub(super) const VERSIONS: RangeInclusive<u32> = 1..=1;
 
-/// A message of the take-over protocol. The new process sends `Hello`. The old process then sends the other requests in
-/// the order listed, and receives `Ok` or `Refused` for each.
+/// A message of the take-over protocol, by which a new export process inherits the sockets and connections of the old
+/// one. The new process sends `Hello`. The old process then sends the other requests in the order listed, and receives
+/// `Ok` or `Refused` for each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Message {
-    /// Sent by the new process to request the take-over.
+    /// Sent by the new export process to ask the running one to hand over its sockets and connections.
     Hello {
         /// Protocol versions that the new process supports.
         versions: RangeInclusive<u32>,
@@ -71,7 +72,8 @@ pub struct Connection {
     pub(crate) client: Client,
     /// Bytes of upcoming requests that the old process has already read from the socket.
     pub(crate) unread: Vec<u8>,
-    /// Whether fencing rejects all operations of this connection. This field, `has_disk` and `turn` mirror [`TakeoverState`].
+    /// Whether this connection's guest has been fenced off from the volume, so that all its operations are rejected.
+    /// This field, `has_disk` and `turn` mirror [`TakeoverState`].
     pub(crate) is_refused: bool,
     pub(crate) has_disk: bool,
     pub(crate) turn: Option<u64>,
@@ -83,7 +85,7 @@ pub struct Connection {
 pub enum Client {
     /// An NBD client without TLS.
     Nbd(NbdClient),
-    /// The kernel's NBD client, for the block device with this guest name.
+    /// The kernel's NBD client, for the block device identified by this unique guest name.
     Block([u8; 16]),
 }
 
@@ -94,11 +96,12 @@ pub struct NbdClient {
     pub(crate) export: String,
     pub(crate) size: u64,
     pub(crate) structured: bool,
-    /// Selected metadata contexts: the base version of each dirty bitmap, or `None` for `base:allocation`.
+    /// The NBD metadata contexts that the client has selected. A dirty bitmap is given as the last write version that
+    /// its base snapshot includes, and `base:allocation` as `None`.
     pub(crate) contexts: Vec<Option<u64>>,
     pub(crate) probes: u32,
-    /// Guest name of the client. It must be transferred because it cannot be derived again if the connecting process
-    /// has exited.
+    /// The 16-byte name that identifies the client's guest for fencing. It may be derived from the connecting process,
+    /// so it must be transferred: if that process has exited, the name cannot be derived again.
     pub(crate) guest: [u8; 16],
     pub(crate) process: Option<u32>,
     pub(crate) description: String,

@@ -19,8 +19,8 @@ pub(crate) use self::old::TakeoverSender;
 pub(crate) use self::registry::{ConnectionRegistry, PassedConnection, Registration, VolumeArrived};
 use crate::ListenAddress;
 
-/// Returns the path of the take-over socket: the export's first Unix socket path plus `.takeover`. `None` if it has no
-/// Unix socket.
+/// Returns the path of the socket on which a new export process contacts the running one to take over from it: the
+/// first Unix socket path in `places` plus `.takeover`. `None` if there is no Unix socket.
 pub(crate) fn socket_of(places: &[ListenAddress]) -> Option<PathBuf> {
     let mut path = places.iter().find_map(ListenAddress::path)?.as_os_str().to_owned();
     path.push(".takeover");

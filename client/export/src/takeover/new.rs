@@ -156,8 +156,9 @@ impl Predecessor {
         }
     }
 
-    /// Checks that the socket attached to a message arrived and fits the limit. The kernel silently drops a passed
-    /// descriptor if the receiver has too many open files.
+    /// Checks that the socket attached to a message from the old process has arrived, and that fewer than
+    /// `TAKEOVER_FILES_MAX` received sockets are held. The kernel silently drops a passed descriptor if the receiver
+    /// has too many open files.
     fn check_passed_socket(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
         let file = file.filter(|_| self.listeners.len() + self.connections.len() < TAKEOVER_FILES_MAX);
         file.ok_or_else(|| "the new process has too many open files".to_string())
@@ -216,7 +217,8 @@ enum Job {
     Adopt(PassedConnection, Box<VolumeDescription>),
 }
 
-/// A frontend that starts a take-over's volume lookups and adopted connections on its I/O thread.
+/// A frontend (event handler on an I/O thread) in the new export process. On request it starts volume lookups, and
+/// starts serving the connections inherited from the old process.
 pub(crate) struct Spawner(pub(crate) Arc<ExportState>);
 
 impl Frontend for Spawner {
@@ -241,7 +243,8 @@ impl Frontend for Spawner {
     }
 }
 
-/// A short-lived frontend that looks up one disk and fetches its encryption key.
+/// A short-lived frontend (event handler on an I/O thread) that looks up one disk at the metadata servers and fetches
+/// its encryption key, before the disk's connections move to this process.
 struct Describer(Disk, Option<oneshot::Sender<DescribeResult>>);
 
 impl Frontend for Describer {

@@ -28,7 +28,7 @@ pub(crate) struct TakeoverSender {
     pub(crate) devices: Option<Arc<Devices>>,
     pub(crate) cluster: String,
     pub(crate) listener: UnixListener,
-    /// All listening sockets to pass on, except the vhost-user ones.
+    /// All listening sockets to pass to the new export process, except the vhost-user ones.
     pub(crate) listeners: Vec<PassedListener>,
 }
 
@@ -155,8 +155,9 @@ impl TakeoverSender {
         Ok(tokio::task::spawn_blocking(move || roster.save()).await?)
     }
 
-    /// Pauses one volume's connections and hands them to the new process (T2 and T3). After a refusal or an error they
-    /// resume in this process, unless the volume was already released.
+    /// Pauses one volume's connections and hands them to the new export process (T2 and T3). If the new process refuses
+    /// or an error occurs, the connections resume in this process, unless it has already closed them and released the
+    /// volume.
     async fn hand_over_volume(&self, channel: &Channel, volume: u64, disks: &BTreeSet<Disk>) -> io::Result<Response> {
         let group = self.export.connections.of(Some(volume));
         let disks = disks.iter().filter(|_| !group.is_empty()).cloned().collect();

@@ -24,8 +24,9 @@ pub(crate) struct PassedConnection {
 /// now.
 pub(crate) struct VolumeArrived;
 
-/// A paused connection's response once it has no requests in flight. `Ok(None)` means that its socket is not
-/// transferred, because its client reconnects by itself.
+/// A connection's response to a request to pause for transfer to the new export process, sent once it has no requests
+/// in flight. `Ok(None)` means that its socket is not transferred, because its client reconnects by itself. `Err` is
+/// the reason why it cannot move now.
 type PauseResponse = Result<Option<PassedConnection>, String>;
 
 enum TakeoverCommand {
@@ -40,15 +41,17 @@ pub(crate) struct ConnectionRegistry(Arc<Mutex<Table>>);
 
 #[derive(Default)]
 struct Table {
-    /// All connections, in the order in which they were accepted. Rule D4 depends on that order.
+    /// All connections, keyed by the order in which they were accepted. They are transferred in this order, so that an
+    /// older connection of a guest never counts as newer and fences its successor (rule D4).
     entries: BTreeMap<u64, Entry>,
     last_key: u64,
-    /// Set in the old process during a take-over: no further connection may open a disk.
+    /// Whether connections are barred from opening a disk. Set in the old export process during a take-over, because
+    /// the new process may already serve that disk.
     is_sealed: bool,
     /// In the new process, the ids of the volumes that the old process still serves.
     withheld: BTreeSet<u64>,
-    /// Connections waiting for a volume in `withheld`: maps the connection's key to the volume id and the connection's
-    /// address.
+    /// Connections waiting for a volume that the old export process still serves (see `withheld`). Maps each
+    /// connection's key to the volume id and the address at which to wake the connection.
     waiting: BTreeMap<u64, (u64, Address)>,
 }
 
@@ -56,8 +59,9 @@ struct Table {
 struct Entry {
     disk: Option<Disk>,
     address: Option<Address>,
-    /// Commands for the connection. Frontend messages are not used, because they are lost while a frontend moves to its
-    /// volume's thread. Each take-over attempt sends only two commands.
+    /// Sends pause, resume and close commands to the connection. The driver's own messaging is not used, because its
+    /// messages are lost while a connection moves to its volume's I/O thread. The channel can be unbounded because each
+    /// take-over attempt sends only two commands.
     commands: mpsc::UnboundedSender<TakeoverCommand>,
 }
 
@@ -132,7 +136,7 @@ impl ConnectionRegistry {
     }
 }
 
-/// A set of connections that a take-over pauses, resumes or closes together.
+/// A set of connections that are paused, resumed or closed together while they are handed over to a new export process.
 pub(super) struct ConnectionSet(Vec<Entry>);
 
 impl ConnectionSet {
@@ -170,7 +174,8 @@ impl ConnectionSet {
     }
 }
 
-/// A connection's registration in the take-over registry, through which it receives commands to pause, resume or close.
+/// A connection's entry in the export's connection registry. While the export is handed over to a new process, the
+/// connection receives commands to pause, resume or close through it.
 pub(crate) struct Registration {
     registry: ConnectionRegistry,
     key: u64,
@@ -185,9 +190,9 @@ impl Registration {
         table.entries.get_mut(&self.key).expect("it goes with the member")
     }
 
-    /// Filters a volume lookup result: yields `OpenError::Withheld` if the old process still serves the volume (T1).
-    /// The frontend then waits as it would for the metadata servers, and receives [`VolumeArrived`] when the volume has
-    /// moved.
+    /// Filters a volume lookup result in a new export process: yields `OpenError::Withheld` if the old process still
+    /// serves the volume, since only one process may (T1). The connection then waits as it would for unreachable
+    /// metadata servers, and receives [`VolumeArrived`] when the volume has moved.
     pub(crate) fn filter_lookup(
         &self,
         cx: &Context<'_>,
@@ -214,8 +219,9 @@ impl Registration {
         entry.disk.is_some()
     }
 
-    /// Processes pending take-over commands; call this first for every event. Returns whether
-    /// [`is_paused`](Self::is_paused) or [`must_close`](Self::must_close) may have changed.
+    /// Processes pending pause, resume and close commands from a handover to a new export process; call this first for
+    /// every event. Returns whether [`is_paused`](Self::is_paused) or [`must_close`](Self::must_close) may have
+    /// changed.
     #[inline]
     pub(crate) fn poll_commands(&mut self, cx: &Context<'_>, event: &Event) -> bool {
         !matches!(event, Event::Turn | Event::Resume) && self.take_commands(cx, event)
@@ -240,24 +246,27 @@ impl Registration {
         has_changed
     }
 
-    /// Returns whether a take-over has paused the connection, so that it must not start new requests.
+    /// Returns whether the connection is paused for a handover to a new export process, so that it must not start new
+    /// requests.
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused
     }
 
-    /// Returns whether a take-over is waiting for this connection to call [`rest`](Self::rest) or [`transfer`](Self::transfer).
+    /// Returns whether a handover to a new export process is waiting for this connection to finish its requests and
+    /// call `report_quiescent` or [`transfer`](Self::transfer).
     pub(crate) fn is_awaited(&self) -> bool {
         self.pause_reply.is_some()
     }
 
-    /// Reports to the take-over that the connection has no requests in flight and will not be transferred. Its client
-    /// will reconnect.
+    /// Responds to a pause command: reports that the connection has no requests in flight, and that its socket will not
+    /// be transferred to the new export process. Its client will reconnect instead.
     pub(crate) fn report_quiescent(&mut self, cx: &Context<'_>) {
         self.reply(cx.takeover_state().map(|_| None).ok_or(HAS_READER.to_string()));
     }
 
-    /// Hands the connection's state and a duplicate of its socket to the take-over. The connection must have no
-    /// requests in flight, and must not use its socket until the pause ends.
+    /// Responds to a pause command with the connection's state and a duplicate of its socket, for transfer to the new
+    /// export process. The connection must have no requests in flight, and must not use its socket until the pause
+    /// ends.
     pub(crate) fn transfer(&mut self, cx: &Context<'_>, client: Client, unread: Vec<u8>, socket: impl AsFd) {
         let disk = self.entry(&mut self.registry.table()).disk.clone();
         let Some((carried, disk)) = cx.takeover_state().zip(disk) else {
@@ -281,7 +290,8 @@ impl Registration {
         }
     }
 
-    /// Returns whether the take-over requires the connection to call [`close`](Self::close) and close.
+    /// Returns whether the connection must now call [`close`](Self::close) and terminate, because the export is being
+    /// handed over to a new process.
     pub(crate) fn must_close(&self) -> bool {
         self.close_reply.is_some()
     }

@@ -23,8 +23,8 @@ struct GuardedAccess<'a> {
 }
 
 thread_local! {
-    /// This thread's `GuardedAccess` in progress, or null. The variable needs no lazy initialization and has no destructor, so
-    /// a signal handler may read it.
+    /// Pointer to the guest memory access (`GuardedAccess`) in progress on this thread, or null. The variable needs no
+    /// lazy initialization and has no destructor, so the SIGBUS handler may read it.
     static CURRENT: AtomicPtr<c_void> = const { AtomicPtr::new(ptr::null_mut()) };
 }
 
@@ -85,7 +85,8 @@ extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c
     let current = CURRENT
         .with(|current| current.load(Relaxed))
         .cast::<GuardedAccess<'_>>();
-    // SAFETY: The kernel passes a valid `info`. An `GuardedAccess` clears `CURRENT` when it is dropped, on this same thread.
+    // SAFETY: The kernel passes a valid `info`. A `GuardedAccess` clears `CURRENT` when it is dropped, on this same
+    // thread.
     let (address, access) = unsafe { ((*info).si_addr() as usize, current.as_ref()) };
     if let Some(access) = access.filter(|it| address.wrapping_sub(it.region.as_ptr() as usize) < it.region.size()) {
         let page = (address - address % access.page_bytes) as *mut c_void;

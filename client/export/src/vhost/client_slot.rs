@@ -18,8 +18,8 @@ pub(super) struct ClientSlot(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Connections by serial number. At most one is open; the others have closed, but their threads have not noticed
-    /// yet.
+    /// Connections to this vhost-user socket, by serial number. At most one is open; the others have been closed by
+    /// their peers, but their I/O threads have not noticed yet.
     clients: BTreeMap<u64, Client>,
     last_serial: u64,
     absent: Option<AbsentGuest>,
@@ -75,8 +75,9 @@ impl ClientSlot {
         Ok(SlotGuard { slot: seat, serial })
     }
 
-    /// Marks the socket as detached, which counts as a clean disconnect of its last guest (D2). Returns that guest for
-    /// the caller to report, unless a connection has yet to [leave](SlotGuard::release).
+    /// Marks the vhost-user socket as removed. If its last guest disconnected uncleanly, that guest can no longer
+    /// return and counts as having left for good (D2); it is returned for the caller to report to the metadata servers.
+    /// Returns `None` while a connection is still registered; [`SlotGuard::release`] then returns the guest.
     pub(super) fn detach(&self) -> Option<AbsentGuest> {
         let mut state = self.state();
         state.is_detached = true;
@@ -85,8 +86,9 @@ impl ClientSlot {
 }
 
 impl SlotGuard {
-    /// Unregisters the connection. `absent` is its guest, if that left without a clean shutdown. Returns the guest to
-    /// report as ended if the socket was detached in the meantime.
+    /// Unregisters the connection from its vhost-user socket. `absent` is its guest, if that disconnected without a
+    /// clean shutdown. If the socket has been removed meanwhile, such a guest cannot reconnect, and is returned for the
+    /// caller to report as ended.
     pub(super) fn release(&self, absent: Option<AbsentGuest>) -> Option<AbsentGuest> {
         let mut state = self.slot.state();
         state.clients.remove(&self.serial);

@@ -34,7 +34,8 @@ use crate::takeover::{self, Registration, VolumeArrived};
 
 /// Key under which the control socket is polled. Each virtqueue's kick eventfd uses the virtqueue's index as its key.
 const SOCKET: usize = RINGS_MAX;
-/// Tag of the one-byte read with which the export claims the volume for the guest.
+/// Tag of the one-byte read that the export submits before the guest's first request. The read triggers the claim of
+/// exclusive ownership of the volume for the guest.
 const CLAIM: Tag = Tag(usize::MAX);
 
 /// The eventfds of one virtqueue.
@@ -52,9 +53,11 @@ pub(super) struct Connection {
     readiness: Readiness,
     slot_guard: SlotGuard,
     registration: Registration,
-    /// Guard that protects the volume from deletion until the guest's claim takes over that role.
+    /// Guard that keeps the volume reported to the metadata servers as plugged into a VM, which protects it from
+    /// deletion. Dropped once the guest has claimed the volume, which protects it from then on.
     plug: Option<PlugGuard>,
-    /// Disk size in bytes that was last recorded in the export's roster.
+    /// Disk size in bytes that this connection last stored in the export's list of known sizes. That list lets VMs
+    /// start while the metadata servers are unreachable.
     recorded_bytes: u64,
     /// Name of the vhost-user socket, including any `:ID` suffix. `disk_name` is the name without the suffix.
     name: String,
@@ -72,8 +75,8 @@ pub(super) struct Connection {
     /// Id of the disk that this connection has opened. The connection never switches to another disk.
     opened: Option<DiskId>,
     session: Session,
-    /// Whether new requests are held back by back-pressure, a take-over pause or shutdown. The connection is resumed
-    /// when capacity is freed.
+    /// Whether the connection currently takes no new requests from its virtqueues: because of back-pressure, a pause
+    /// for a handover to a new export process, or shutdown. After back-pressure it is resumed when capacity is freed.
     is_blocked: bool,
     /// Whether a request was dropped unanswered at shutdown. The connection must then close, so that the request is
     /// replayed after the hypervisor reconnects.
@@ -129,10 +132,10 @@ impl Frontend for Connection {
         }
     }
 
-    /// Returns whether this connection may open `volume`. A running guest keeps its volume after a rename, through the
-    /// volume id stored in the in-flight memory. The hypervisor can forge that id, so the metadata servers must know
-    /// its process as the volume's guest. A guest ID proves nothing, because guests of other volumes may use the same
-    /// one.
+    /// Returns whether this connection may open `volume`. If the volume was renamed under a running guest, it is found
+    /// through the volume id stored in the shared in-flight memory. The hypervisor can forge that id, so it is accepted
+    /// only if the metadata servers list the hypervisor's process as the volume's guest. The `:ID` in the socket name
+    /// is not sufficient, because guests of other volumes may use the same one.
     fn may_open(&self, volume: &VolumeDescription) -> bool {
         let is_guest = |name| self.guest.process.is_some() && volume.guest.as_ref().is_some_and(|it| it.name == name);
         let is_entitled = match self.opened {
@@ -268,7 +271,8 @@ impl Connection {
     }
 
     /// Processes control messages, guest requests and device actions. New messages and requests are taken only if
-    /// `has_free_slot`, for fairness: a guest can refill its ring as fast as it is emptied.
+    /// `has_turn` is set, meaning that the event loop has scheduled this connection. That keeps scheduling fair, since
+    /// a guest can refill its virtqueue as fast as it is emptied.
     fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), EndReason> {
         self.is_blocked = cx.is_draining() || self.registration.is_paused();
         // The volume was being closed on behalf of another guest and has now been reopened.
@@ -397,8 +401,8 @@ impl Connection {
         }
     }
 
-    /// Logs the end of the connection and ends its session. In-flight requests stay marked in shared memory, so that
-    /// the next export replays them.
+    /// Logs the end of the connection and ends the guest's session with the fencing layer. In-flight requests stay
+    /// marked in shared memory, so that they are replayed after the hypervisor reconnects.
     fn end(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         let socket = &self.name;
         let from = &self.guest.description;

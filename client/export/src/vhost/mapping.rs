@@ -36,7 +36,8 @@ pub(super) struct Mapper {
     /// Whether the hypervisor may share files that are not sealed against shrinking.
     is_trusted: bool,
     user_share: Share,
-    /// Counter of the bytes mapped by this connection. Its pool is unlimited; `map` checks the limit.
+    /// Counter of the bytes of guest memory mapped by this connection. It enforces no limit itself; `map` checks it
+    /// against `MAPPED_BYTES_PER_CONNECTION_MAX`.
     connection_share: Share,
     is_lost: Arc<AtomicBool>,
 }

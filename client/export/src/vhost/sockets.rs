@@ -26,19 +26,22 @@ const SUFFIX: &str = ".sock";
 /// Replaces the `/` of `TENANT/NAME` in a socket's file name.
 const SLASH: &str = "+";
 
-/// The frontend that owns all vhost-user listening sockets of an export. Each socket is polled under its key in
-/// `sockets`.
+/// The frontend (event handler on an I/O thread) that owns all vhost-user listening sockets of an export. Each socket
+/// is polled under its key in `sockets`.
 pub(crate) struct Sockets {
     export: Arc<ExportState>,
     dir: PathBuf,
     sockets: Slab<Socket>,
     /// Keys of the sockets that may have a pending connection.
     ready: BTreeSet<usize>,
-    /// Key of the socket whose file was checked most recently.
+    /// Key in `sockets` of the socket whose file was most recently checked for removal or changed permissions. The
+    /// periodic check continues from there.
     checked: usize,
-    /// Whether this process serves the socket directory. False while the other process of a take-over does.
+    /// Whether this process serves the directory of vhost-user sockets. False during a live restart of the export while
+    /// the other process serves it.
     is_active: bool,
-    /// Listeners inherited from the old process, held here while the directory is scanned.
+    /// Listeners inherited from the previous export process, held here until the scan of the socket directory has
+    /// matched them to their files.
     passed: Vec<PassedListener>,
 }
 
@@ -47,7 +50,7 @@ enum TakeoverStep {
     Take(Vec<PassedListener>),
 }
 
-/// Stops accepting on the vhost-user sockets, and returns duplicates of them for a take-over.
+/// Stops accepting on the vhost-user sockets, and returns duplicates of them to pass to a new export process.
 pub(crate) async fn pass_sockets(export: &ExportState) -> io::Result<Vec<PassedListener>> {
     let Some(sockets) = export.vhost_sockets.get() else {
         return Ok(Vec::new());
@@ -237,8 +240,8 @@ impl Sockets {
             .map_err(|error| failed(&error))
     }
 
-    /// Checks and repairs the next few socket files. A hot-plug comes without notice, so every socket must always be
-    /// usable.
+    /// Checks the next few socket files, and recreates any that were removed or had their permissions changed. libvirt
+    /// may hot-plug a disk without notifying the export, so every socket must always be usable.
     fn check_next_files(&mut self, cx: &mut Context<'_>) {
         for _ in 0..SOCKETS_CHECKED_PER_TICK.min(self.sockets.capacity()) {
             self.checked = (self.checked + 1) % self.sockets.capacity();
@@ -256,8 +259,8 @@ impl Sockets {
         }
     }
 
-    /// Evicts the idle socket that has been unused for longest. Sockets with a guest ID are kept, because removing one
-    /// would report its guest as ended.
+    /// Removes the idle socket that has been unused for longest, to stay within the socket limit. Sockets whose name
+    /// has a guest `:ID` are kept, because removing one tells the metadata servers that its guest has ended for good.
     fn evict_idle(&mut self, cx: &mut Context<'_>) {
         let is_spare = |it: &&Socket| {
             it.last_used + SOCKET_KEPT <= cx.now() && !it.name.contains(':') && it.slot.client().is_none()
@@ -268,7 +271,8 @@ impl Sockets {
         }
     }
 
-    /// Removes a socket that has no client. This counts as a clean disconnect of its last guest (D2).
+    /// Removes the vhost-user socket `name`, or fails if a client is connected. If its last guest disconnected
+    /// uncleanly, that guest can no longer return, and is reported to the metadata servers as ended (D2).
     fn detach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         let mut socket = self.remove(cx, name)?;
         if let Some((volume, guest)) = socket.slot.detach() {
@@ -293,7 +297,7 @@ impl Sockets {
     }
 
     /// Accepts a bounded number of connections on each ready socket. A socket whose accept fails is retried at the next
-    /// tick.
+    /// periodic timer tick.
     fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
         let mut flow = Flow::Wait;
         self.ready.retain(|key| {

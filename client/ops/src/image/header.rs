@@ -99,8 +99,8 @@ pub(crate) struct Header {
     pub(crate) backing: Option<Backing>,
     /// The snapshot from which Cairn exported this file, if it did.
     pub(crate) lineage: Option<Lineage>,
-    /// Whether QEMU has not written guest data to the file since its export. `qemu-img commit` may still have modified
-    /// the file, because that leaves no trace in it.
+    /// Whether the file still has the autoclear bit that Cairn set at export, which means that QEMU has not written
+    /// guest data to it since. `qemu-img commit` may still have modified the file, because that leaves no trace in it.
     pub(crate) is_untouched: bool,
     pub(super) internal_snapshots: u32,
     pub(super) has_zstd: bool,

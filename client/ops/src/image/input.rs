@@ -14,8 +14,8 @@ use crate::limits::{COPY_PIECE_BYTES, PIPE_LOOK_BACK_BYTES};
 pub(crate) enum Input {
     /// The range `bytes` of a regular file or block device.
     File { file: Arc<File>, bytes: Range<u64> },
-    /// A pipe, in which reads can seek backwards only a short distance. `window` buffers the bytes consumed from offset
-    /// `start` on.
+    /// A pipe, in which reads can seek backwards only a short distance. To allow that, `window` keeps the bytes already
+    /// read from the pipe, beginning at input offset `start`.
     Pipe {
         pipe: Box<dyn Read + Send>,
         start: u64,

@@ -12,7 +12,8 @@ pub(crate) enum Content {
     Zeroes,
 }
 
-/// The clusters that an image allocates, as sorted, non-overlapping runs.
+/// The allocation map of a disk image: the qcow2 clusters for which the image holds data or explicit zeroes, as sorted,
+/// non-overlapping ranges of cluster numbers.
 #[derive(Debug)]
 pub(crate) struct Layout {
     pub(crate) size_bytes: u64,
@@ -40,7 +41,8 @@ impl Layout {
         }
     }
 
-    /// Appends the range `bytes`, which must follow all earlier ranges. A partly covered cluster counts as data.
+    /// Adds the disk range `bytes` to the image's allocation map, as data or zeroes according to `content`. The range
+    /// must follow all earlier ranges. A partly covered qcow2 cluster counts as data.
     pub(crate) fn add(&mut self, bytes: Range<u64>, content: Content) -> Result<(), Failure> {
         let cluster = 1 << self.cluster_bits;
         let full_clusters = bytes.start.div_ceil(cluster)..bytes.end / cluster;

@@ -104,7 +104,8 @@ impl Format {
     }
 }
 
-/// Splits `data` into alternating runs of all-zero blocks and of other blocks. Returns each run with its offset.
+/// Splits `data`, which starts at disk offset `offset`, into alternating extents of all-zero blocks and of other
+/// blocks. Returns each extent's offset, bytes and kind.
 pub(crate) fn split_zeroes(offset: u64, data: &Bytes) -> Vec<(u64, Bytes, Content)> {
     let content = |block: &[u8]| {
         if *block == [0; BLOCK_BYTES][..block.len()] {

@@ -128,12 +128,13 @@ enum ImageBody {
 /// The way in which the end of a raw image's data is determined.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RawEnd {
-    /// The data is known to be `size_bytes` long. A footer may follow it.
+    /// The raw disk data is known to be exactly the image's `size_bytes` long. A VHD footer may follow it in the file.
     Known,
-    /// The data ends with its compressed stream, which detects truncation. It may be shorter than `size_bytes`.
+    /// The raw disk data ends where its compressed stream ends, and the decompressor detects a truncated stream. The
+    /// data may therefore be shorter than the image's `size_bytes`.
     Checked,
-    /// The data ends with a plain pipe. A pipe also ends when its writer fails, so it must deliver exactly
-    /// `size_bytes`.
+    /// The raw disk data ends where an uncompressed pipe ends. A pipe also ends when its writer fails, so any length
+    /// other than the image's `size_bytes` is an error.
     Unchecked,
 }
 
@@ -263,8 +264,9 @@ impl Image {
         Ok(image)
     }
 
-    /// Opens a raw disk or a fixed VHD. `measured` holds the input's length and last sector. If these are unknown,
-    /// `stream` gives the expected size and the way the data ends.
+    /// Opens a raw disk or a fixed VHD. `measured` holds the input's length and last sector. If these are unknown
+    /// because the input is a pipe, `stream` gives the expected size in bytes and the rule for recognizing the end of
+    /// the data.
     fn of_flat(
         input: Input,
         format: Option<Format>,
@@ -309,7 +311,8 @@ impl Image {
         }
     }
 
-    /// Returns the highest position that [`Sink::report_position`] will receive, if it is known.
+    /// Returns the total for progress reporting: the highest byte position that [`Sink::report_position`] will receive
+    /// while the image is read. `None` if that is unknown.
     pub(crate) fn length(&self) -> Option<u64> {
         matches!(self.body, ImageBody::Raw(_))
             .then_some(self.size_bytes)

@@ -79,8 +79,8 @@ impl<'a, S: Sink> Reader<'a, S> {
         }
     }
 
-    /// Reads the table at file offset `file_offset`. First reads the queued data that a pipe could not seek back to
-    /// afterwards.
+    /// Reads `bytes` bytes of an allocation table at file offset `place`. First reads the queued data extents that lie
+    /// before the table, because a pipe could not seek back to them afterwards.
     pub(super) fn table(&mut self, place: u64, bytes: u64) -> Result<Vec<u8>, Failure> {
         self.read_before(self.input.length().map_or(place, |_| u64::MAX))?;
         self.input.read(place, bytes)

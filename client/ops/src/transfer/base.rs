@@ -21,7 +21,8 @@ pub(super) struct BaseImage {
     /// The files of the backing chain with their formats, newest first.
     files: Vec<(PathBuf, Format)>,
     is_complete: bool,
-    /// The export metadata in the newest file's header, if it names the `--since` snapshot.
+    /// The snapshot id and checksums that Cairn stored in the header of the base image's newest file. `None` unless
+    /// that file was exported from the snapshot that `--since` names.
     lineage: Option<Lineage>,
     /// Whether the newest file of the chain is unmodified since its export.
     is_as_exported: bool,

@@ -24,16 +24,18 @@ use crate::volumes::{label_of, look_up, look_up_optional, update};
 use crate::{Failure, FailureKind};
 
 const SUFFIX: &str = ".copying";
-/// Label of the partial volume that identifies the source's content; see [`state_of`].
+/// Label of the partial volume (the unfinished copy) that records which content the source had, so that a resumed copy
+/// can detect a changed source; see [`state_of`].
 const SOURCE_LABEL: &str = "cairn/copy-source";
-/// Label that records the partial volume's `guest_turn` (its count of grants to guests) just after the copy attached
-/// it.
+/// Label of the partial volume (the unfinished copy) that records its `guest_turn`, the number of times it has been
+/// granted to a guest, just after the copy attached it. If the count differs later, another client has used the volume
+/// and the copy can't resume.
 const TURN_LABEL: &str = "cairn/copy-turn";
 /// Label that records the byte offset up to which the copy is complete.
 const DONE_LABEL: &str = "cairn/copy-done";
 
-/// Copies `snapshot`, or else the volume named in `args`. Returns the new volume and the number of data bytes that this
-/// run wrote.
+/// Copies `snapshot`, or else the volume named in `args`, through this process. Returns the new volume and the number
+/// of data bytes that this call wrote, which excludes the work of earlier interrupted attempts.
 pub(crate) async fn run(
     session: &mut Session,
     args: &CopyJob,
@@ -75,8 +77,8 @@ pub(crate) async fn run(
     Ok((update(&session.ops.meta, &held.name, rename).await?, written))
 }
 
-/// The starting point of a copy: the open source, the partial volume before this run attaches it, and the offset from
-/// which to copy.
+/// The starting point of a copy: the open source, the metadata of the partial target volume from before this process
+/// attaches it, and the byte offset from which to copy.
 type Start = (Source, admin::Volume, u64);
 
 async fn begin(
@@ -129,8 +131,11 @@ async fn resume(
     Ok((source, partial, done))
 }
 
-/// Returns a string that changes whenever the source's content may have changed. A write needs a new `guest_turn`,
-/// because this command's claim has displaced all earlier guests. A rollback creates a new `layer`.
+/// Returns a string that changes whenever the content of the copy's source may have changed.
+///
+/// For a volume, the string includes `guest_turn`, the number of times the volume has been granted to a guest. This
+/// command has displaced all earlier guests, so any later writer needs a new grant. It also includes the number of the
+/// writable `layer`, which a rollback changes.
 fn state_of(snapshot: Option<&admin::Snapshot>, volume: Option<&admin::Volume>) -> String {
     match (snapshot, volume) {
         (Some(it), _) => format!("{:016x}@{}:{:x}", it.volume_id, it.layer, it.cut),
@@ -173,7 +178,8 @@ async fn set_label(session: &Session, partial: &admin::Volume, key: &str, value:
     update(&session.ops.meta, &partial.name, request).await.map(drop)
 }
 
-/// Copies the data from offset `done` on, and records the progress in a label after each stage. Returns the number of
+/// Copies the source's data into the partial target volume, from byte offset `done` on. Works in stages, and after each
+/// one records the offset reached in a volume label, so that an interrupted copy can resume. Returns the number of
 /// bytes written.
 async fn fill(
     session: &mut Session,
@@ -207,7 +213,8 @@ async fn fill(
     Ok(written)
 }
 
-/// Fails if another client has taken the source or the partial volume. The copy then can't be resumed.
+/// Fails if another client has taken over the copy's source, or the partial volume `held` into which the data is being
+/// copied. The copy then can't be resumed, because its data may be inconsistent.
 async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin::Volume) -> Result<(), Failure> {
     let now = look_up(&session.ops.meta, "copy", &held.name).await?;
     if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
@@ -224,7 +231,8 @@ async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin:
     checked
 }
 
-/// Splits the data ranges from offset `done` on into stages of equal size.
+/// Splits the data ranges of `layout` from byte offset `done` on into stages of equal size. The copy saves its progress
+/// after each stage.
 fn stages(layout: &Layout, done: u64) -> Vec<Vec<Range<u64>>> {
     let stage_bytes = (layout.data_bytes().div_ceil(COPY_STAGES_MAX)).next_multiple_of(COPY_STAGE_BYTES_MIN);
     let mut stages = Vec::<Vec<_>>::new();

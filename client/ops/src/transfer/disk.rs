@@ -134,7 +134,7 @@ pub(crate) struct Writer {
 #[derive(Default)]
 pub(crate) struct WriteTotals {
     pub(crate) data_bytes: u64,
-    /// The amount by which the writes have changed the disk's additive checksum.
+    /// The amount by which the writes have changed the disk's checksum, which is the sum of the hashes of its sectors.
     pub(crate) change: Digest,
 }
 

@@ -29,7 +29,8 @@ pub struct Export {
     pub output: PathBuf,
     /// Output format; `None` infers it from the file name.
     pub format: Option<Format>,
-    /// For an incremental export, the snapshot or bookmark since which changes are exported.
+    /// For an incremental export, the name of the snapshot since which changes are exported. May also name a bookmark
+    /// (the marker that a deleted snapshot leaves for change tracking).
     pub since: Option<String>,
     /// For an incremental export, the image file of the `since` snapshot, relative to the directory of `output`.
     pub base: Option<String>,
@@ -256,8 +257,8 @@ impl DiskSource for &Disk {
     }
 }
 
-/// Writes a qcow2 image to `file`. `unchanged` is the checksum of the data that the backing file contributes; if it and
-/// `lineage` are given, the whole disk's checksum is stored in the header.
+/// Writes a qcow2 image to `file`. `kept` is the checksum of the data that the backing file contributes; if it and
+/// `lineage` (the exported snapshot's identity) are given, the whole disk's checksum is stored in the header.
 pub(super) fn write_qcow2(
     disk: impl DiskSource,
     layout: &Layout,

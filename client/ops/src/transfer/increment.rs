@@ -18,8 +18,9 @@ use crate::{Failure, FailureKind, Meter, snapshots};
 
 const SNAPSHOT_LABEL: &str = "cairn/imported";
 const DIGEST_LABEL: &str = "cairn/imported-digest";
-/// Label that records the volume's `guest_turn` at which the other import labels were valid. Each later guest and each
-/// rollback increments `guest_turn`.
+/// Volume label that records the volume's `guest_turn` at the last import. That counter rises with each new guest and
+/// each rollback, so a different value means that the snapshot id and checksum in the other import labels may be out of
+/// date.
 const TURN_LABEL: &str = "cairn/imported-turn";
 
 /// The known identity and checksum of a volume's content, as recorded by the last import.
@@ -41,7 +42,8 @@ impl ContentIdentity {
         }
     }
 
-    /// Adds to `request` the label changes that store this information on `volume`.
+    /// Adds label changes to `request` that store this snapshot id and checksum on `volume`, so that the next
+    /// incremental import need not read the volume.
     pub(super) fn record(self, volume: &admin::Volume, request: &mut admin::UpdateVolumeRequest) {
         for (key, value) in [
             (SNAPSHOT_LABEL, self.snapshot),
@@ -56,8 +58,8 @@ impl ContentIdentity {
         }
     }
 
-    /// Checks that the increment described by `lineage` applies to this content. Returns `Ok(false)` if it is accepted
-    /// only because of `force`.
+    /// Checks that the incremental image described by `lineage` can be applied to a volume with this content, by
+    /// comparing checksums or else snapshot ids. Returns `Ok(false)` if the image is accepted only because of `force`.
     fn accepts(&self, lineage: &Lineage, name: &str, force: bool) -> Result<bool, Failure> {
         let compared = self.digest.zip(lineage.since_digest).map(|(has, needs)| has == needs);
         let by_id = self

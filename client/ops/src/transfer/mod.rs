@@ -29,8 +29,8 @@ use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::{failed, update};
 use crate::{Failure, FailureKind, Ops};
 
-/// The state of one data-moving job: a Cairn client that never takes a volume away from a guest, and the cleanup needed
-/// on failure.
+/// The state of one import, export or copy job. Holds the job's own Cairn client, which never takes a volume away from
+/// a guest, and a record of the partial result to clean up if the job fails.
 pub(crate) struct Session {
     ops: Ops,
     client: Client,
@@ -48,8 +48,8 @@ enum Leftover {
     Incomplete(Box<admin::Volume>),
     /// The name of an incomplete volume that rerunning the command can complete.
     Resumable(String),
-    /// A partial import, which the cluster rolls back. Holds the volume's record at attach time and what was known
-    /// about its content.
+    /// A partial import, which the cluster rolls back. Holds the volume's metadata from when the import attached it,
+    /// and the snapshot id and checksum (if known) of the volume's content before the import.
     Import(Box<admin::Volume>, increment::ContentIdentity),
 }
 
@@ -139,11 +139,11 @@ impl Session {
         }
     }
 
-    /// Looks up a volume that this process may claim: no guest has it attached, and none is registered that could
-    /// reconnect.
+    /// Looks up a volume, and fails unless it is unused: no guest has it attached, and the metadata servers list no
+    /// guest that could reconnect to it.
     ///
-    /// When a guest is killed, its export releases the volume first, and unregisters the guest only once it sees that
-    /// the process has exited.
+    /// Waits briefly for a listed guest to go. When a guest is killed, its export releases the volume first, and
+    /// unregisters the guest only once it sees that the process has exited.
     async fn look_up_unused(&self, name: &str, hint: &str) -> Result<admin::Volume, Failure> {
         let mut waits_since = None;
         loop {

@@ -37,8 +37,8 @@ impl Source {
         .await
     }
 
-    /// Opens a source like `open`, but claims a volume as a guest. Any later writer must then increment `guest_turn`,
-    /// which makes the modification detectable.
+    /// Opens a source like `open`, but registers this process as the volume's guest. Any later writer then needs a new
+    /// grant, which increments the volume's `guest_turn` counter and so makes the modification detectable.
     pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
         if name.contains('@') {
             return Source::open(session, name).await;
@@ -135,8 +135,8 @@ impl Source {
         .await
     }
 
-    /// Lists the ranges changed since the snapshot or bookmark `since`. Ranges that have become holes are listed as
-    /// zeroes.
+    /// Lists the ranges changed since `since`, which names a snapshot or a bookmark (the marker left by a deleted
+    /// snapshot). Ranges that have become holes are listed as zeroes.
     pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
         let changes = self.disk.volume.changes_since(since).await?;
         let size = self.size_bytes();

@@ -97,8 +97,8 @@ pub(super) fn push_run(runs: &mut Runs, count: u32, kind: BlockChange) {
     }
 }
 
-/// Merges two block lists: blocks that `upper` marks as `BlockChange::Unchanged` take their kind from `lower`. Past the end of
-/// `lower` they are holes.
+/// Merges the run-length encoded block list of a clone or snapshot (`upper`) with that of its origin (`lower`). Blocks
+/// that `upper` marks as `BlockChange::Unchanged` take their kind from `lower`. Past the end of `lower` they are holes.
 pub(super) fn overlay(upper: &[(u32, BlockChange)], lower: &[(u32, BlockChange)]) -> Runs {
     let mut runs = Runs::new();
     let mut lower = lower.iter().copied();
@@ -135,7 +135,8 @@ impl ChunkMap {
         blocks.for_each(|block| self.0[block as usize / 64] |= 1 << (block % 64));
     }
 
-    /// Marks the blocks that `runs`, a list of the whole chunk, reports as written.
+    /// Sets the bit of each block that `runs`, a run-length encoded list of all blocks of the chunk, reports as
+    /// written.
     pub(super) fn add_listed(&mut self, runs: &[(u32, BlockChange)]) {
         let mut at = 0;
         for (count, kind) in runs {

@@ -28,15 +28,17 @@ pub(super) struct SourceKey {
     pub(super) volume: VolumeId,
     pub(super) layer: Layer,
     pub(super) cut: Version,
-    /// Whether the snapshot's volume is a clone. Part of the key, so that cache entries from before a flatten are not
-    /// reused. Otherwise: (1) A block is cached as unwritten. (2) Flatten fills it, and removes the origin. (3) The
-    /// cached block reads as zeroes.
+    /// Whether the snapshot's volume is a clone that still has an origin snapshot. Part of the cache key, so that cache
+    /// entries from before the clone was flattened (filled with its origin's data) are not reused. Otherwise: (1) A
+    /// block is cached as unwritten. (2) Flatten fills it, and removes the origin. (3) The cached block reads as
+    /// zeroes.
     ///
     /// A permanently lost origin counts as removed, because a metadata recovery may merely have lost the record of the
     /// flatten.
     pub(super) has_origin: bool,
-    /// Whether the capability is valid only while the snapshot is public. Part of the key, because a clone must not
-    /// read with a capability that expires when its origin is made private.
+    /// Whether the capability (access token) for the snapshot was granted only because the snapshot is public, and so
+    /// expires if it is made private. Part of the key, because a clone must keep reading its origin even then, and so
+    /// must not share such a capability.
     pub(super) while_public: bool,
 }
 
@@ -47,17 +49,19 @@ pub(super) struct FetchId(u64);
 /// The kind of consumer that waits for a fetch. Determines the fetch's connection, priority and caching.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// The guest of a clone. Only this lane uses the cache, because the others read each block once.
+    /// The read is for the guest of a clone, from the clone's origin snapshot. Only these reads use the cache, because
+    /// the other consumers read each block once.
     Clone,
     /// A client that reads a snapshot directly, such as a backup.
     Snapshot,
-    /// A coordinator that copies a clone's origin in order to flatten the clone.
+    /// The read copies the data of a clone's origin snapshot into the clone, to make the clone independent (flatten).
     Copy,
 }
 
 /// The kind of data that a fetch requests.
 pub(super) enum FetchKind {
-    /// The content of blocks. Further replicas are tried as long as a block with an index in `needed` is damaged.
+    /// The content of blocks. `needed` lists the indices, within the fetched range, of the blocks that the caller
+    /// requires. If one of them is damaged on a replica, the next replica is tried.
     Blocks { needed: Vec<usize> },
     /// A list of the blocks whose version is higher than `above`.
     List { above: Version },
@@ -67,7 +71,8 @@ pub(super) enum FetchKind {
 pub(super) enum FetchResult {
     /// The blocks as devices store them, not decrypted. Some may be damaged.
     Blocks(Vec<Block>),
-    /// The block list. A range that no replica can list is reported as data.
+    /// The run-length encoded list that tells which of the snapshot's blocks have changed. A range that no replica can
+    /// list is conservatively reported as data.
     List(Runs),
 }
 
@@ -82,7 +87,8 @@ pub(super) enum FetchAction {
 
 struct Fetch {
     source: SourceKey,
-    /// The blocks to fetch. For a paged list, the part that remains.
+    /// The range of the snapshot's blocks to fetch. For a list of changed blocks, which arrives in pages, the part that
+    /// has not been listed yet.
     range: BlockRange,
     lane: Lane,
     kind: FetchKind,
@@ -113,7 +119,7 @@ pub(super) struct Fetcher {
     limits: CoreLimits,
     /// The latest metadata of each snapshot, and the number of open disks that read it.
     sources: BTreeMap<SourceKey, (Source, usize)>,
-    /// The fetches in progress. The volume layers' permits bound their number.
+    /// The snapshot fetches in progress. Each volume's limit on operations in flight bounds their number.
     fetches: BTreeMap<FetchId, Fetch>,
     peers: BTreeMap<PeerKey, Peer>,
     last_number: u64,

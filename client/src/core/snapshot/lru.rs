@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub(super) struct Lru<K, V> {
-    /// Maximum total weight of the entries.
+    /// Maximum sum of the entries' weights, beyond which entries are evicted. A weight is the size that the caller
+    /// assigns to an entry on insertion.
     capacity: usize,
     weight: usize,
     entries: BTreeMap<K, Entry<V>>,
@@ -43,7 +44,8 @@ impl<K: Ord + Copy, V> Lru<K, V> {
         self.entries.range(keys).map(|(key, entry)| (*key, &entry.value))
     }
 
-    /// Inserts an entry of weight 1.
+    /// Inserts an entry that counts as one unit against the capacity, and evicts the least recently used entries if the
+    /// capacity is exceeded.
     pub(super) fn insert(&mut self, key: K, value: V) {
         self.insert_weighted(key, value, 1);
     }

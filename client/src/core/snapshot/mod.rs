@@ -72,13 +72,16 @@ impl Snapshots {
 }
 
 impl ClientCore {
-    /// Passes an operation on a snapshot or clone from the volume layer to the volume's resolver.
+    /// Passes an operation on a snapshot or clone to the volume's resolver, which decides for each block whether it is
+    /// read from the clone itself or from a snapshot.
     pub(super) fn resolve(&mut self, handle: VolumeHandle, token: OpToken, operation: Operation) {
         let is_attached = matches!(self.volumes[&handle].phase, Phase::Attached(_));
         self.with_resolver(handle, |it, reader| it.submit(reader, token, operation, is_attached));
     }
 
-    /// Delivers the result of an operation that the volume's coordinator or probe has completed.
+    /// Delivers the result of an operation that the volume's replication coordinator or probe (reader without an
+    /// attachment) has completed. A clone's result goes to its resolver, which adds blocks from the origin snapshot;
+    /// any other goes directly to the volume layer.
     pub(super) fn complete_op(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         match &mut volume.resolver {
@@ -87,7 +90,8 @@ impl ClientCore {
         }
     }
 
-    /// Reads `range` of a clone's origin on behalf of its coordinator, which is flattening the clone.
+    /// Reads `range` of a clone's origin snapshot on behalf of the clone's replication coordinator, which is flattening
+    /// the clone (copying the origin's data into it).
     pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, range: BlockRange) {
         let volume = &self.volumes[&handle];
         if volume.resolver.is_none() || volume.layer.lacks_key() {
@@ -119,20 +123,22 @@ impl ClientCore {
         });
     }
 
-    /// Discards the resolver's pending work, after the volume layer has dropped its operations or is about to restart
-    /// them.
+    /// Discards the pending work of the resolver, which routes a clone's or snapshot's reads to the snapshots that hold
+    /// the data. Called when the volume's operations have been dropped or are about to be restarted.
     pub(super) fn reset_resolver(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, Resolver::reset);
     }
 
-    /// Removes the resolver of a volume that serves no more I/O, and releases its snapshots.
+    /// Removes the resolver (the state for reading through a chain of snapshots) of a volume that serves no more I/O,
+    /// and releases its references to those snapshots.
     pub(super) fn drop_resolver(&mut self, handle: VolumeHandle) {
         if let Some(resolver) = self.volumes.get_mut(&handle).and_then(|volume| volume.resolver.take()) {
             resolver.close(&mut self.snapshots.reader);
         }
     }
 
-    /// Schedules a refresh of the volume's snapshot capabilities, which were issued for an old key.
+    /// Schedules a request for new capabilities (access tokens) for the snapshots that the volume reads from, after a
+    /// rotation of the client's key or of the cluster's root key.
     pub(super) fn renew_sources(&mut self, handle: VolumeHandle) {
         self.with_resolver(handle, |it, _| it.refresh_soon());
     }
@@ -148,7 +154,8 @@ impl ClientCore {
         }
     }
 
-    /// Executes one output of the volume's resolver.
+    /// Executes one action requested by the volume's resolver, the state machine that routes the reads of a clone or
+    /// snapshot to the place that holds each block.
     pub(super) fn apply_resolver_step(&mut self, handle: VolumeHandle, step: ResolverAction) {
         match step {
             ResolverAction::Head(token, operation) => self.start(handle, token, operation),
@@ -164,8 +171,8 @@ impl ClientCore {
         }
     }
 
-    /// Handles a metadata response that matches no attachment's request, such as the response to a resolver's `Sources`
-    /// request.
+    /// Handles a metadata response that matches no attachment's request. Usually it answers a `Sources` request, which
+    /// fetches the chain of snapshots that an open clone or snapshot reads from.
     pub(super) fn handle_sources_response(&mut self, response: MetaResponse) {
         let result = self.filter_stale_reply(response.result);
         let found = self.volumes.iter_mut().find_map(|(handle, volume)| {
@@ -251,8 +258,9 @@ impl ClientCore {
         true
     }
 
-    /// Refreshes the metadata of a snapshot for which no replica responds, because it may have moved or been deleted.
-    /// All disks that wait for it refresh, and at least one of its users.
+    /// Refetches the metadata of a snapshot for which no replica responds, because it may have moved or been deleted.
+    /// The first open clone or snapshot that reads from `source` refetches, and so does every other one that has a read
+    /// waiting.
     fn source_is_stuck(&mut self, source: SourceKey) {
         let mut is_first = true;
         for (handle, volume) in &mut self.volumes {

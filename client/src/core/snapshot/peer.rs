@@ -16,7 +16,8 @@ use crate::core::backoff::Backoff;
 pub(super) struct PeerKey {
     pub(super) device: DeviceId,
     pub(super) own_key: Fingerprint,
-    /// Whether this is the separate connection for backups and flatten, whose large reads must not delay guests.
+    /// Whether this is the separate connection for bulk reads, such as backups and the copying of an origin snapshot
+    /// into its clone. These large reads must not delay guests.
     pub(super) is_bulk: bool,
 }
 
@@ -30,7 +31,8 @@ pub(super) enum Link {
 /// A snapshot request that awaits its response.
 pub(super) struct SentRequest {
     pub(super) fetch: FetchId,
-    /// The first block requested. Distinguishes the pages of a list.
+    /// Index within its chunk of the first block requested. A block list arrives in pages, and this identifies the page
+    /// to which a response belongs.
     pub(super) from: u32,
     pub(super) at: Time,
 }

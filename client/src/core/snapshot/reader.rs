@@ -32,29 +32,32 @@ pub(super) struct Level {
     pub(super) encryption: Encryption,
 }
 
-/// The volume and task that receive the result of a walk through a snapshot chain.
+/// The volume and the pending operation that receive the result of a walk: a lookup of blocks in a chain of snapshots,
+/// nearest snapshot first.
 pub(super) type Owner = (VolumeHandle, Ticket);
 
-/// The kind of result that a walk through a snapshot chain produces, with the partial result so far.
+/// The kind of result that a walk (a lookup of blocks in a clone's chain of origin snapshots) produces, with the
+/// partial result so far.
 pub(super) enum WalkGoal {
     /// The decrypted content of the blocks.
     Blocks(Vec<Block>),
     /// The allocation status of the blocks: data or hole.
     Status(Runs),
-    /// The blocks of the chain's first snapshot whose version is higher than this one.
+    /// The list of blocks in the open snapshot (the first of its chain) that have changed since this write version.
     Changes(Version),
 }
 
-/// The outcome of a walk through a snapshot chain.
+/// The outcome of a walk: a lookup of blocks in a chain of snapshots, nearest snapshot first.
 pub(super) enum WalkOutcome {
     Done(Result<Outcome, OpError>),
-    /// The chain's metadata must be refetched. Either a snapshot has encrypted data but no key (it had none when it was
-    /// opened, and its first holder has flattened it since), or the chain is incomplete and an operator may still adopt
-    /// the next origin.
+    /// The lookup can't finish until the metadata of the snapshot chain is fetched again. Either a snapshot has
+    /// encrypted data whose key is not known here (the key was created after the snapshot was opened, when its clone
+    /// was first attached and flattened), or an origin snapshot is missing after a metadata recovery and an operator
+    /// may still restore it.
     NeedsSources,
 }
 
-/// Identifies a walk through a snapshot chain. Never reused.
+/// Identifies a walk: one lookup of a block range in a chain of snapshots. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct WalkId(u64);
 
@@ -65,9 +68,9 @@ struct Walk {
     goal: WalkGoal,
     lane: Lane,
     needs_key: bool,
-    /// Number of chain levels visited so far, including the current one.
+    /// Number of snapshots of the origin chain that this lookup has visited so far, including the current one.
     depth: usize,
-    /// Number of fetches in flight for the current level.
+    /// Number of fetches in flight for the snapshot that this lookup is currently reading.
     awaited: usize,
 }
 
@@ -85,7 +88,8 @@ fn span_of(range: BlockRange, indices: &[usize]) -> Option<BlockRange> {
     Some(between(range, range.start() + first, range.start() + last + 1))
 }
 
-/// The consumer of a fetch's result: a walk, the cache, or a bitmap of written blocks.
+/// The consumer of the data fetched from a snapshot: a single lookup (`Walk`), the cache and all lookups that wait for
+/// the same missing blocks (`Miss`), or a bitmap of written blocks (`Map`).
 #[derive(Clone, Copy)]
 enum FetchConsumer {
     Walk(WalkId),
@@ -107,7 +111,8 @@ pub(super) struct Reader {
     walks: BTreeMap<WalkId, Walk>,
     last_walk: u64,
     uses: BTreeMap<FetchId, (SourceKey, BlockRange, FetchConsumer)>,
-    /// Cache misses that are being fetched, each with the walks that wait for it.
+    /// Block ranges that were missing from the snapshot cache and are being fetched, each with the ids of the lookups
+    /// (walks) that wait for it.
     misses: BTreeMap<MissKey, Vec<WalkId>>,
     /// Snapshots for which a bitmap of written blocks is being fetched; at most one fetch per snapshot.
     mapping: Vec<SourceKey>,
@@ -133,7 +138,8 @@ impl Reader {
         self.results.pop_front()
     }
 
-    /// Starts resolving `range` through `chain`. Produces exactly one result, unless it is cancelled.
+    /// Starts a walk: looks up the blocks of `range` in each snapshot of `chain`, nearest first, until all are found.
+    /// Produces exactly one result for `owner`, unless it is cancelled.
     pub(super) fn walk(&mut self, owner: Owner, lane: Lane, chain: Arc<Chain>, range: BlockRange, goal: WalkGoal) {
         self.last_walk += 1;
         self.advance(
@@ -151,7 +157,8 @@ impl Reader {
         );
     }
 
-    /// Cancels all walks of the open disk `handle`.
+    /// Cancels all pending snapshot lookups (walks) of the open clone or snapshot `handle`, and the fetches that only
+    /// they were waiting for.
     pub(super) fn cancel(&mut self, handle: VolumeHandle) {
         self.walks.retain(|_, walk| walk.owner.0 != handle);
         self.results.retain(|(owner, _)| owner.0 != handle);
@@ -182,7 +189,8 @@ impl Reader {
         }
     }
 
-    /// Advances a walk down the chain until it must wait for a fetch or is complete.
+    /// Continues a walk (a lookup of blocks in a chain of snapshots) with the next older snapshots, until it must wait
+    /// for a fetch or is complete.
     fn advance(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();
@@ -341,7 +349,8 @@ impl Walk {
         &self.chain.levels[self.depth - 1]
     }
 
-    /// Returns whether unresolved blocks remain, so that the next level of the chain must be read.
+    /// Returns whether some blocks were not found in the snapshots visited so far, so that the next origin snapshot in
+    /// the chain must be read.
     fn is_open(&self) -> bool {
         match &self.goal {
             WalkGoal::Blocks(blocks) => blocks.iter().any(Block::is_unwritten),
@@ -350,8 +359,8 @@ impl Walk {
         }
     }
 
-    /// Resolves the remaining blocks beyond an origin's `size` as zeroes. Returns the part of the walk's range within
-    /// that size.
+    /// Treats the blocks not found so far as zeroes if they lie beyond `size`, the size of an origin snapshot that may
+    /// be smaller than its clone. Returns the part of the requested range within that size, or `None` if there is none.
     fn clip(&mut self, size: ByteSize) -> Option<BlockRange> {
         let left = size
             .0
@@ -371,7 +380,8 @@ impl Walk {
         BlockRange::new(self.range.chunk(), self.range.start(), within)
     }
 
-    /// Returns the indices, relative to `range`, of the blocks that are still unresolved.
+    /// Returns the indices, relative to `range`, of the requested blocks that none of the snapshots visited so far has
+    /// written.
     fn needed(&self, range: BlockRange) -> Vec<usize> {
         let (WalkGoal::Blocks(blocks), Some(both)) = (&self.goal, range.intersection(&self.range)) else {
             return Vec::new();
@@ -380,7 +390,8 @@ impl Walk {
         open.map(|at| (at - range.start()) as usize).collect()
     }
 
-    /// Fills the unresolved blocks from `stored`, the current level's blocks in `range`, and decrypts them.
+    /// Takes the blocks that are still missing from `stored`, which holds the blocks of `range` as fetched from the
+    /// current snapshot of the chain, and decrypts them.
     fn fill(&mut self, range: BlockRange, stored: &[Block]) {
         let needed = self.needed(range);
         let encryption = &self.chain.levels[self.depth - 1].encryption;

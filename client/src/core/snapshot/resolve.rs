@@ -19,40 +19,44 @@ use super::reader::{Chain, Level, MapOwner, Reader, WalkGoal, WalkOutcome};
 use crate::core::api::{ChainEnd, DiskKind, MetaCall, MetaRequestId, Source, VolumeHandle};
 use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_TIMEOUT, SOURCES_INTERVAL};
 
-/// Base of the operation tokens for loading a chunk's bitmap of written blocks; the chunk index is added. The volume
-/// layer's tokens are far smaller.
+/// First operation token reserved for the internal requests that load a clone's per-chunk bitmap of written blocks; the
+/// chunk index is added to it. The tokens of guest operations are far smaller, so the two never collide.
 const FILL_TOKENS: u64 = 1 << 62;
 
-/// Identifies a resolver task and its requester.
+/// Identifies a pending operation on a clone or snapshot, and the component that receives its result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Ticket {
-    /// An operation of the volume layer.
+    /// A guest operation, passed down by the volume layer with this token.
     Op(OpToken),
-    /// A read of the origin by the coordinator, which is flattening the clone.
+    /// A read of the clone's origin snapshot, requested by the replication coordinator in order to copy that data into
+    /// the clone (flatten).
     Origin(OriginRead),
 }
 
-/// An action that the resolver asks the client core to perform.
+/// An action that the resolver (which routes a clone's reads to the clone's own blocks or to its origin snapshots) asks
+/// the client core to perform.
 pub(in crate::core) enum ResolverAction {
-    /// Submit this operation to the clone's coordinator or probe.
+    /// Perform this operation on the clone's own blocks, through its replication coordinator or, without an attachment,
+    /// its probe reader.
     Head(OpToken, Operation),
     /// Return this result, already decrypted, to the volume layer.
     Done(OpToken, Result<Outcome, OpError>),
-    /// Return these decrypted origin blocks, a prefix of the range, to the coordinator.
+    /// Return the decrypted blocks of the clone's origin snapshot to the replication coordinator, which is copying them
+    /// into the clone. They may cover only a prefix of the range. `None` means that they could not be read.
     Origin(OriginRead, BlockRange, Option<OriginBlocks>),
     /// Send this request to the metadata servers, and store its id in [`Resolver::meta_request`].
     QueryMeta(MetaCall),
 }
 
-/// The event that a resolver task is waiting for.
+/// The event that a pending operation on a clone or snapshot is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The task waits for the metadata servers to supply the snapshot chain, or the rest of it.
     Sources,
     Head,
-    /// The task waits for the clone's coordinator or probe, but the chain has changed meanwhile, so the task must then
-    /// restart. Otherwise: (1) The clone reports a block as unwritten. (2) Flatten fills it, and removes the origin.
-    /// (3) The block reads as zeroes.
+    /// The operation waits for the result from the clone's own blocks, but the chain of origin snapshots has changed
+    /// meanwhile, so the operation must then restart. Otherwise: (1) The clone reports a block as unwritten. (2)
+    /// Flatten copies the block from the origin, and removes the origin. (3) The block reads as zeroes.
     OutdatedHead,
     Chain,
 }
@@ -65,7 +69,8 @@ pub(in crate::core) struct Resolver {
     /// that a clone that has served any I/O no longer depends on these servers.
     chain: Option<Arc<Chain>>,
     tasks: BTreeMap<Ticket, (Operation, Stage)>,
-    /// Bitmaps of written blocks that are being loaded, each with the writes completed since its request.
+    /// The clone's chunks whose bitmap of written blocks is being loaded from the devices. Each value marks the blocks
+    /// written since the load was requested, which the response may lack.
     filling: BTreeMap<ChunkIndex, ChunkMap>,
     /// Id of the metadata request in flight, if any.
     pub(super) meta_request: Option<MetaRequestId>,
@@ -77,7 +82,8 @@ pub(in crate::core) struct Resolver {
 }
 
 impl Resolver {
-    /// Creates the resolver for a clone or snapshot. Returns `None` for a plain volume.
+    /// Creates the resolver, which routes the reads of a clone or snapshot to the snapshots that hold the data. Returns
+    /// `None` for a plain volume, which needs none.
     pub(in crate::core) fn of(handle: VolumeHandle, kind: DiskKind, planted: Planted) -> Option<Box<Resolver>> {
         (kind != DiskKind::Plain).then(|| {
             Box::new(Resolver {
@@ -131,8 +137,8 @@ impl Resolver {
         self.is_urgent = !is_ok && (self.is_urgent || self.chain.is_none());
     }
 
-    /// Returns whether a refused `Sources` request should fail the volume. A clone that already knows its chain
-    /// continues; only its attachment decides when it ends.
+    /// Returns whether the open disk must fail if the metadata servers refuse to supply its chain of snapshots (a
+    /// `Sources` request). A clone that already knows its chain continues, and fails only if it loses its attachment.
     pub(super) fn ends_if_refused(&self) -> bool {
         self.snapshot.is_some() || self.chain.is_none()
     }
@@ -156,7 +162,8 @@ impl Resolver {
             .is_some_and(|chain| chain.levels.is_empty() && chain.end == ChainEnd::Complete)
     }
 
-    /// Replaces the snapshot chain with the one from the metadata servers, and restarts the affected tasks.
+    /// Replaces the chain of snapshots that this clone or snapshot reads from with `sources`, fetched from the metadata
+    /// servers. If the chain has changed, restarts the pending operations.
     pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, end: ChainEnd) {
         // Keep the longer chain: the devices may still serve an origin that a metadata recovery has lost.
         if self.is_flat() || (matches!(end, ChainEnd::Missing(_)) && sources.len() < self.levels().len()) {
@@ -201,8 +208,8 @@ impl Resolver {
         }
     }
 
-    /// Drops all tasks, and the clone's bitmaps of written blocks, which are valid only while this attachment is the
-    /// sole writer.
+    /// Drops all pending operations, and the cached bitmaps of the blocks that the clone has written. The bitmaps are
+    /// valid only while the current attachment is the clone's sole writer.
     pub(super) fn reset(&mut self, reader: &mut Reader) {
         reader.cancel(self.handle);
         reader.maps.retain(|(of, _)| *of != MapOwner::Head(self.handle));
@@ -219,12 +226,14 @@ impl Resolver {
         }
     }
 
-    /// Starts an operation of the volume layer.
+    /// Starts a guest operation on this clone or snapshot. If `is_attached` is set, a clone's read may use the cached
+    /// bitmap of written blocks to fetch its data directly from the origin snapshot.
     pub(super) fn submit(&mut self, reader: &mut Reader, token: OpToken, operation: Operation, is_attached: bool) {
         self.begin(reader, Ticket::Op(token), operation, is_attached);
     }
 
-    /// Reads a prefix of `range` from the origin, for the coordinator that flattens the clone.
+    /// Reads a prefix of `range` from the clone's origin snapshot, for the replication coordinator that copies the
+    /// origin's data into the clone (flatten).
     pub(super) fn read_origin(&mut self, reader: &mut Reader, read: OriginRead, range: BlockRange) {
         self.begin(reader, Ticket::Origin(read), Operation::Read { range }, false);
     }
@@ -305,7 +314,8 @@ impl Resolver {
         reader.maps.insert((MapOwner::Head(self.handle), chunk), map);
     }
 
-    /// Handles the result of an operation of the clone's coordinator or probe. Read data must already be decrypted.
+    /// Handles the result of an operation on the clone's own blocks, and goes on to the origin snapshots for blocks
+    /// that the clone has not written. Read data must already be decrypted.
     pub(super) fn head_done(&mut self, reader: &mut Reader, token: OpToken, result: Result<Outcome, OpError>) {
         if let Some(chunk) = token.0.checked_sub(FILL_TOKENS) {
             return self.map_listed(reader, ChunkIndex(chunk as u32), result);
@@ -334,7 +344,8 @@ impl Resolver {
         }
     }
 
-    /// Starts a walk through the snapshot chain, to resolve the blocks that the clone's own result `head` lacks.
+    /// Starts looking up blocks in the chain of snapshots, nearest first. For a clone, `head` is the result from the
+    /// clone's own blocks, and only the blocks that it has not written are looked up.
     fn walk_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
         let mut range = operation.range();
         let lane = match ticket {
@@ -365,7 +376,8 @@ impl Resolver {
         reader.walk((self.handle, ticket), lane, chain, range, goal);
     }
 
-    /// Handles the result of a walk through the snapshot chain.
+    /// Handles the result of a lookup of blocks in the chain of snapshots, and returns it to the requester that
+    /// `ticket` identifies.
     pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: WalkOutcome) {
         let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
         let WalkOutcome::Done(result) = walked else {

@@ -16,13 +16,15 @@ use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 pub struct Changes<'a> {
     volume: &'a Volume,
     above: Version,
-    /// The base snapshot, opened if the volume does not descend from it. Its blocks with versions higher than `above`
-    /// also count as changed.
+    /// The base snapshot of the comparison, opened only if the volume does not descend from it, as after a rollback.
+    /// `above` is then the write version at which the two histories diverged, and the blocks that the base wrote after
+    /// it also count as changed.
     other_branch: Option<Volume>,
 }
 
 impl Volume {
-    /// Prepares to list the changes since a snapshot or bookmark of this volume. `name` is the part after the `@`.
+    /// Prepares to list the blocks changed since a snapshot of this volume, or since a bookmark (the marker that a
+    /// deleted snapshot leaves for this purpose). `name` is the part after the `@`.
     ///
     /// # Errors
     /// [`OpenError::NotFound`]; [`OpenError::MarkUnusable`] for a bookmark from which this disk does not descend; or

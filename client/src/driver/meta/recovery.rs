@@ -12,7 +12,8 @@ use cairn_proto::incarnation::IncarnationCard;
 use super::{Identity, failed, malformed, refresh};
 use crate::core::api::{HolderState, MetaError, MetaReply, SizedDescriptor};
 
-/// Passes the incarnation card from a response to `client`, which adopts it if it is newer.
+/// Passes the signed statement of the cluster incarnation (`card`) from a metadata response to `client`, which adopts
+/// it if it is newer. The incarnation rises with each recovery of lost metadata.
 pub(super) fn adopt_incarnation(client: &MetaClient, card: &[u8]) {
     if let Some(card) = IncarnationCard::from_bytes(card) {
         client.observe_incarnation(card);
@@ -46,8 +47,8 @@ pub(super) async fn report_holding(
     }
 }
 
-/// Replaces the descriptor in an `Attached` reply with a fresh one, which includes the encryption key that the holder
-/// has just stored (rule 63).
+/// Replaces the volume descriptor in an `Attached` reply with a fresh one that includes the encryption key that the
+/// holder has just stored. Devices keep the descriptor, so the key then survives a loss of the metadata (rule 63).
 pub(super) async fn describe_key(
     client: &MetaClient,
     identity: &Identity,

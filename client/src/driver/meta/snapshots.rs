@@ -12,26 +12,31 @@ use crate::driver::unlock::Unlocker;
 use crate::driver::volumes::DiskId;
 use crate::keys::by_id;
 
-/// The relation of a disk to a base snapshot or bookmark, which determines how the changes since that base are listed.
+/// The relation of a disk to a base snapshot or bookmark (the marker left by a deleted snapshot), which determines how
+/// the blocks changed since that base are listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BaseRelation {
-    /// The disk descends from the base, which was taken at this version (its cut).
+    /// The disk descends from the base snapshot, which was taken at this write version. Blocks with a higher version
+    /// have changed since.
     Ancestor(Version),
-    /// The base is the snapshot with this layer, on another branch of the volume's history. The branches diverged at
-    /// this version.
+    /// The base is a snapshot from which the disk does not descend, as after a rollback. Holds the layer number that
+    /// identifies that snapshot, and the write version at which the two histories diverged.
     OtherBranch(Layer, Version),
-    /// The base is a bookmark on another branch of the volume's history, so changes since it can't be listed.
+    /// The base is a bookmark (the marker left by a deleted snapshot) from which the disk does not descend. Changes
+    /// since it can't be listed, because that would need the deleted snapshot's block versions.
     Unusable,
 }
 
-/// The snapshots and bookmarks of a disk's volume, as possible bases for listing changed blocks.
+/// The snapshots and bookmarks (markers left by deleted snapshots) of a disk's volume, as possible bases for listing
+/// the disk's changed blocks.
 #[derive(Debug)]
 pub struct Bases {
     /// Id of the volume or snapshot for which the list was requested.
     pub disk: DiskId,
     /// The volume's current name.
     pub volume: String,
-    /// Each snapshot or bookmark, with the part of its name after the `@`.
+    /// The possible bases for listing changed blocks: for each snapshot or bookmark, the part of its name after the
+    /// `@`, and its relation to the disk.
     pub by_name: Vec<(String, BaseRelation)>,
 }
 

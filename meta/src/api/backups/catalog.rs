@@ -154,8 +154,8 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
     })
 }
 
-/// Looks up the backup that `wanted` selects, or the newest of the series if `wanted` has no name. A backup of another
-/// tenant is reported as not found.
+/// Looks up the backup that `wanted` selects. If `wanted` has no backup name, returns the newest backup of its series
+/// (the successive backups of one volume in one store). A backup of another tenant is reported as not found.
 pub(super) async fn find(
     call: &Call,
     wanted: &BackupSelector,

@@ -25,8 +25,9 @@ fn to_failure(failure: &backups::JobFailureReason) -> JobFailure {
     }
 }
 
-/// Whether the job may start: the volume's client can no longer change the job's snapshot (rule T2). Also true if the
-/// snapshot no longer exists, in which case the mover reports the failure.
+/// Whether the backup job may start. It may once the devices have confirmed the job's snapshot, so that the volume's
+/// client can no longer change the snapshot's content (rule T2). Also true if the snapshot no longer exists, in which
+/// case the mover reports the failure.
 pub(crate) fn is_ready(world: &Context<'_>, job: &backups::Job) -> bool {
     job.spec.owner.zip(job.snapshot).is_none_or(|(id, layer)| {
         let snapshot = world

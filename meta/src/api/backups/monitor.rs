@@ -19,8 +19,8 @@ use crate::state::access::{Access, Rpc};
 use crate::state::backups::{Series, tenant_of};
 use crate::state::command::Command;
 
-/// The leader's in-memory backup state: running movers, pending store queries, and the results of the periodic backup
-/// check.
+/// The leader's in-memory backup state: the running movers (the processes that copy data to and from backup stores),
+/// pending requests to list a store, and the results of the periodic check for late or failing backups.
 #[derive(Debug, Default)]
 pub(crate) struct BackupMonitor {
     pub(crate) movers: Movers,
@@ -40,7 +40,8 @@ impl BackupMonitor {
 }
 
 impl Context<'_> {
-    /// Whether this server has been the leader long enough for all running movers to have reported.
+    /// Whether this server has been the leader long enough for every running mover (a process that executes backup
+    /// jobs) to have reported to it.
     pub(super) fn knows_movers(&self) -> bool {
         self.now.saturating_since(self.leader.heal.leader_since) >= Duration::from_millis(MOVERS_KNOWN_MS)
     }

@@ -1,5 +1,5 @@
-//! Builds the leader's responses to the reports of volume holders, and adds causes to the group changes that holders
-//! propose.
+//! Builds the leader's responses to the status reports of volume holders (the clients attached for writing), and adds a
+//! human-readable cause to each replica ejection that a holder proposes.
 
 use cairn_api::internal::AttachmentAdvice;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
@@ -9,8 +9,9 @@ use crate::server::driver::Context;
 use crate::state::access::{Access, Rpc};
 use crate::state::command;
 
-/// Builds the response to a holder's `report`: the volume's current generation and revision, which groups to reload,
-/// and whether a repair worker must release the volume.
+/// Builds the response to the status `report` of a volume's holder. It has the volume's current generation and metadata
+/// revision, the groups whose configuration the holder should fetch again, and whether a holder that is only repairing
+/// the volume must release it.
 pub(crate) fn advise(
     world: &Context<'_>,
     access: &Access,

@@ -53,7 +53,8 @@ service! {
     }
 }
 
-/// Builds the unsigned grant that gives `key` the `rights` on a volume under its latest generation.
+/// Builds the unsigned content of a capability (an access token that devices check). It gives the client with `key` the
+/// `rights` on a volume under the volume's latest generation.
 pub(crate) fn grant(
     world: &Context<'_>,
     id: VolumeId,
@@ -74,7 +75,8 @@ pub(crate) fn grant(
     }
 }
 
-/// Signing helpers. They run in the gRPC handlers so that signing does not block the driver thread.
+/// Helpers that sign capabilities and configurations with the cluster's root key. They run in the gRPC handlers so that
+/// signing does not block the Raft driver thread.
 impl ServiceContext {
     pub(crate) fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
         let mut bytes = Vec::new();

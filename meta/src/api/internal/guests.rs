@@ -1,5 +1,5 @@
-//! Handles `ReportGuests`, with which each export reports the VMs on its host to the leader and fetches freeze orders
-//! for them.
+//! Handles `ReportGuests`, with which each export reports the VMs on its host to the leader, and fetches orders to
+//! freeze or thaw their file systems around a snapshot.
 
 use std::ops::Bound::Unbounded;
 use std::time::Duration;
@@ -65,7 +65,8 @@ fn single_line(text: &str) -> String {
     FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
 }
 
-/// Records the export's `responses` to freeze orders, and returns the orders that are still pending.
+/// Records an export's `responses` to orders to freeze or thaw a VM's file systems for a snapshot. Returns the orders
+/// that are still pending for that export.
 fn freeze_orders(
     world: &mut Context<'_>,
     access: &Access,
@@ -91,8 +92,9 @@ fn freeze_orders(
     open.take(REPORTED_GUESTS_MAX).collect()
 }
 
-/// Returns the volume names that have appeared since event `last`, and the event id to pass next time. If `last` is 0
-/// or unknown, returns the first page of all names.
+/// Returns the names of the volumes that were created, cloned, renamed, restored or adopted after the cluster event
+/// with id `last`, and the event id to pass next time. If `last` is 0 or unknown, returns the first page of all volume
+/// names.
 fn volumes_after(world: &Context<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
     use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
     let state = world.state;
@@ -134,7 +136,8 @@ impl Context<'_> {
         Err(Refusal::new(Code::VolumeAttached, message))
     }
 
-    /// Returns whether the guest of volume `id` is served, unreachable or dead. The volume must exist.
+    /// Returns the state of the VM that uses volume `id`: served by an export that is reporting, unreachable, reported
+    /// dead, or unknown. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
         let volume = &self.state.volumes()[&id];
         let reports = &self.leader.guests;

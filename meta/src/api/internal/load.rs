@@ -66,8 +66,8 @@ fn check_count(samples: usize) -> Result<(), Status> {
     }
 }
 
-/// Removes expired load samples before a new report is stored, and returns the response, which sets the reporting
-/// interval.
+/// Removes expired performance samples before a new load report is stored. Returns the response to that report, which
+/// tells the sender how often to report.
 fn prepare(world: &mut Context<'_>) -> Result<ReportLoadResponse, Refusal> {
     world.check_leader()?;
     let state = world.state;

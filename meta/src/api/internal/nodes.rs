@@ -43,8 +43,9 @@ service! {
     }
 }
 
-/// Checks that this server is the leader, and that node `id` is registered by the caller's principal and by `run`, the
-/// id of the node's current process.
+/// Checks that this server is the leader, and that node `id` was registered by the caller's principal and by the
+/// calling process. `run` identifies one start of the node's process, so a process that a later one has superseded is
+/// rejected.
 fn check_node(world: &Context<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
     world.check_leader()?;
     match world.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
@@ -100,9 +101,9 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
     })
 }
 
-/// Whether no node serves the device `uuid` any more, so that `node` may register it. A newly elected leader does not
-/// know this yet and returns a retryable error, because a final rejection would make the node abandon a device that was
-/// moved to it.
+/// Whether no node serves the device `uuid` any more, so that `node` may take it over, as when a disk is moved between
+/// hosts. A newly elected leader does not know this yet and returns a retryable error, because a final rejection would
+/// make `node` stop trying to register the device.
 fn may_displace(world: &Context<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
     let formats = world.state.devices_with(uuid);
     let mut is_free = true;
@@ -120,8 +121,9 @@ fn may_displace(world: &Context<'_>, node: &str, uuid: DeviceUuid) -> Result<boo
     Ok(is_free)
 }
 
-/// Decodes the volume record that a node sends as proof that the metadata is an old copy, and keeps only the parts
-/// signed by the root key (rule T1).
+/// Decodes a volume record that a node sends to prove that its device knows newer metadata than this server, which may
+/// have been started from an old copy. Keeps only the parts signed by the cluster's root key, so that a node cannot
+/// forge the proof (rule T1).
 async fn signed_part(
     call: &Call,
     reported: Option<&FoundVolume>,
@@ -224,7 +226,8 @@ async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatRes
         .await
 }
 
-/// Processes a node's heartbeat, whether it came directly or through a relay, and builds the response.
+/// Processes a storage node's heartbeat on the leader, whether it came directly or was forwarded by a Raft follower,
+/// and builds the response.
 pub(super) fn process_heartbeat(
     world: &mut Context<'_>,
     access: &Access,

@@ -46,8 +46,8 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
     })
 }
 
-/// Records that `export` is alive and returns its name. Returns `None` if this run of the export process must be
-/// registered first.
+/// Records that `export` is alive and returns its name. Returns `None` if the export is unknown, or has restarted or
+/// changed its version, and so must first be registered in the replicated state.
 fn record_alive(world: &mut Context<'_>, export: &Export, is_first: bool) -> Option<String> {
     let name = world.state.name_of_export(export)?.clone();
     let known = world.state.exports.get(&name)?;
@@ -110,13 +110,14 @@ pub(crate) struct DiagnosticsRequests(Vec<DiagnosticsRequest>);
 #[derive(Debug)]
 struct DiagnosticsRequest {
     process: String,
-    /// The only principal that may supply the diagnostics.
+    /// Name of the principal under which `process` runs. Only that principal may supply the diagnostics.
     principal: String,
     caller: oneshot::Sender<Diagnostics>,
 }
 
 impl DiagnosticsRequests {
-    /// Returns the processes of `principal` whose diagnostics a caller is waiting for.
+    /// Returns the names of the processes that run under `principal` and for which a request for diagnostics (for a
+    /// support bundle) is pending.
     pub(crate) fn pending_for(&self, principal: &str) -> Vec<String> {
         let open = self
             .0

@@ -70,8 +70,9 @@ pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> R
     Ok(response)
 }
 
-/// Commits an audit event for `read`, unless the same read by the caller's key was logged in the last hour. Call this
-/// before returning capabilities to the caller.
+/// Commits an audit event which records that the caller reads the snapshot or volume in `read`, unless the same access
+/// by the caller's key was logged in the last hour. Call this before returning the access tokens (capabilities) for the
+/// read.
 pub(super) async fn audit_read(call: &Call, read: ReadTarget) -> Result<(), Status> {
     let key = call.caller.key;
     if !call

@@ -42,7 +42,8 @@ struct Batch {
     request: RelayRequest,
     waiting: Vec<oneshot::Sender<HeartbeatResponse>>,
     bytes: usize,
-    /// Number of heartbeats and of bytes that each caller key has in the batch.
+    /// For each sender's key fingerprint, the number of heartbeats and of bytes that the sender has in the batch. Used
+    /// to keep one sender from filling the batch.
     shares: BTreeMap<Fingerprint, (usize, usize)>,
 }
 
@@ -72,8 +73,9 @@ impl Relay {
         }
     }
 
-    /// Waits for the batch started at `begun` to fill, sends it to the leader and distributes the responses. Drops a
-    /// batch older than `RELAY_TIMEOUT_MS`, because its nodes have timed out by then.
+    /// Collects heartbeats for `RELAY_INTERVAL_MS`, sends the batch to the leader and passes each response to its node.
+    /// Drops the batch if `RELAY_TIMEOUT_MS` has passed since its start at `begun`, because its nodes have timed out by
+    /// then.
     async fn send(self: Arc<Self>, mut handle: Handle, begun: Instant) -> Option<()> {
         // The batch must not wait behind the other calls of its first node.
         handle.caller = None;
@@ -129,7 +131,8 @@ pub(super) async fn forward(call: Call, request: HeartbeatRequest) -> Result<Hea
     response.await.map_err(|_| failed())
 }
 
-/// Processes a batch of relayed heartbeats on the leader, at most `RELAY_TURN_MAX` in each call to the driver thread.
+/// Processes, on the leader, a batch of node heartbeats that a Raft follower has forwarded. Hands at most
+/// `RELAY_TURN_MAX` at a time to the Raft driver thread, so that other work is not delayed.
 pub(super) async fn process_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
     if request.heartbeats.len() > RELAY_BATCH_MAX.0 {
         return Err(refusal_status(invalid(format!(

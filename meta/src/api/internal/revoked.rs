@@ -45,7 +45,8 @@ pub(super) async fn get_revoked(call: Call, request: GetRevokedRequest) -> Resul
     })
 }
 
-/// Revokes the keys listed in `pages`. Ignores pages that the root key has not signed.
+/// Revokes again, after a metadata recovery, the keys in `pages`, which are parts of the revocation list that a device
+/// has stored. Ignores pages that the cluster's root key has not signed.
 pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<(), Status> {
     if pages.len() > PAGES_PER_CALL_MAX {
         return Err(refusal_status(invalid(format!(

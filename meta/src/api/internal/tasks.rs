@@ -38,7 +38,8 @@ impl Listeners {
         self.streams.insert((principal, client), stream);
     }
 
-    /// Returns the id and principal name of each client with an open `Watch` stream.
+    /// Returns the id and principal name of each client with an open `Watch` stream, on which the leader pushes
+    /// snapshot tasks and revoked keys.
     pub(crate) fn clients(&self) -> impl Iterator<Item = (ClientId, String)> {
         let open = self.streams.iter().filter(|(_, stream)| !stream.is_closed());
         open.map(|((principal, client), _)| (*client, principal.clone()))
@@ -139,11 +140,13 @@ async fn change_views(call: &Call, command: Command) -> Result<internal::VolumeV
     Ok(call.calls.sign_views(id, generation, views))
 }
 
-/// The response stream of the `Watch` RPC.
+/// The response stream of the `Watch` RPC, on which the leader pushes revoked keys and snapshot tasks to a client or
+/// node.
 pub(crate) type NoticeStream = ReceiverStream<Result<Notice, Status>>;
 
-/// Handles `Watch`: streams the revoked keys that the caller lacks, then each newly revoked key and each snapshot task
-/// immediately. A notice every second shows that this server is still the leader.
+/// Handles `Watch`: streams the revoked keys that the caller lacks, then pushes each newly revoked key and each
+/// snapshot task for the caller as it arises. Also sends a message every second to show that this server is still the
+/// leader.
 pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<NoticeStream, Status> {
     let calls = call.calls.clone();
     let mut revoked = calls.identity().watch_revoked();

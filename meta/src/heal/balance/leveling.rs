@@ -20,7 +20,8 @@ use crate::state::placement::{Obstacle, Obstacles, Site, Vacancy};
 use crate::state::profiles::Medium;
 use crate::state::space::{Fullness, percent};
 
-/// One percentage point of fill level. A level is used bytes divided by weighted capacity, in millionths.
+/// One percentage point of a device's fill level. A fill level is the device's used bytes divided by its capacity
+/// (scaled by the operator's weight for the device), expressed in millionths.
 const POINT: u64 = 10_000;
 
 /// The current state of balancing in a storage pool.
@@ -44,7 +45,8 @@ pub(crate) enum Phase {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct BalanceResult {
     pub(crate) phase: Phase,
-    /// Lowest and highest device fill level, in percent of weighted capacity.
+    /// Lowest and highest fill level among the pool's devices, in percent of a device's capacity as scaled by its
+    /// operator-set weight.
     pub(crate) levels: (u64, u64),
     /// Estimated number of bytes that have yet to move.
     pub(crate) remaining_bytes: u64,
@@ -57,7 +59,8 @@ pub(crate) struct BalanceResult {
 struct PoolDevice<'a> {
     id: DeviceId,
     device: &'a Device,
-    /// Bytes on the device: planned bytes (after all moves finish) for devices in `compared`, otherwise used bytes.
+    /// Number of bytes on the device. For an entry of `Pool::compared`, the amount that it will hold once all replica
+    /// moves in progress finish; otherwise the amount that it uses now.
     bytes: u64,
 }
 
@@ -84,9 +87,10 @@ impl PoolDevice<'_> {
 /// Working state for balancing one storage pool during one round.
 pub(super) struct Pool<'a> {
     medium: Option<Medium>,
-    /// All devices of the pool with a nonzero weight, emptiest first.
+    /// All devices of the pool, emptiest first, except those whose weight (the operator's factor for how much data a
+    /// device should get) is 0.
     all: Vec<PoolDevice<'a>>,
-    /// Lowest and highest device fill level, computed from used bytes.
+    /// Lowest and highest fill level among the pool's devices, in millionths, computed from their currently used bytes.
     extremes: (u64, u64),
     is_uneven: bool,
     /// The sample of devices between which replicas may move in this round.
@@ -297,8 +301,9 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Finds the emptiest device that can take a replica from `from`, and the replica whose move improves the balance
-    /// most. Among similar gains, prefers a move that creates no new replica set.
+    /// Chooses the next balancing move off device `from`: the emptiest device that can take one of its replicas, and
+    /// the replica whose move evens out the two most. Among similar gains, prefers a move that puts the group on a
+    /// combination of devices that other groups already use. If no move is possible, returns the reasons.
     fn best_move(
         &self,
         round: &Round<'a>,

@@ -1,5 +1,5 @@
-//! Finds and moves misplaced replicas: those whose device no longer matches their volume's placement rules, because a
-//! profile, a label or a medium has changed.
+//! Finds and moves misplaced replicas: those whose device no longer matches their volume's placement rules, because the
+//! volume's profile (its placement policy), a node's label or a device's storage medium has changed.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,16 @@ use crate::limits::{MISFIT_FAILURES_MAX, MISFIT_GROUPS_MAX, UNHEALTHY_MAX};
 use crate::state::model::{MovePurpose, State};
 use crate::state::placement::{PlacementRule, Site};
 
-/// Incremental scan of all groups for misplaced replicas. Each round covers a slice of the groups.
+/// Incremental scan of all groups for misplaced replicas, those on a device that violates their volume's placement
+/// rules. Each balancing round covers one batch of the groups.
 #[derive(Debug, Default)]
 pub(crate) struct MisplacedScan {
     next: GroupId,
-    /// Up to `UNHEALTHY_MAX` groups that are known to have a misplaced replica.
+    /// Up to `UNHEALTHY_MAX` groups that are known to have a replica on a device that violates the volume's placement
+    /// rules.
     pub(crate) known: BTreeSet<GroupId>,
-    /// Groups in `known` for whose misplaced replica no target device was found.
+    /// Groups with a replica that violates its volume's placement rules and for which no suitable device to move to was
+    /// found. A subset of `known`.
     pub(crate) without_target: BTreeSet<GroupId>,
 }
 
@@ -62,8 +65,8 @@ impl MisplacedScan {
         self.next = ids.next().unwrap_or_default();
     }
 
-    /// Tries to start moving the replica of group `id` off `from`. Returns false only after a failed search, which is
-    /// expensive because it inspects all devices.
+    /// Tries to start moving the misplaced replica of group `id` off device `from`. Returns false only if a search for
+    /// a target device was made and failed. The caller limits such searches, because each inspects all devices.
     fn try_move(&mut self, round: &mut Round<'_>, id: GroupId, from: DeviceId) -> bool {
         let must_wait = round.state.settings().balance_paused || round.traffic.has_repairs;
         if must_wait || !round.traffic.has_free_slot(&from) || !round.may_move(id, &from) {

@@ -1,8 +1,10 @@
 //! Balancing: replica moves that are not needed for any group's safety. In order of priority, replicas move off full
-//! devices, onto devices that match their volume's profile, and from fuller devices to emptier ones.
+//! devices, onto devices that match their volume's profile (its placement policy), and from fuller devices to emptier
+//! ones.
 //!
 //! Invariants (rules L1 to L4 in `meta/DESIGN.md`):
-//! 1. Only a healthy group moves a replica, and a move for space never puts it closer to the other replicas.
+//! 1. Only a healthy group moves a replica, and a move for space never makes it share a failure domain with more of the
+//!    other replicas.
 //! 2. A move leaves its target below the fill level at which replicas would be moved off it again.
 //! 3. Each move that evens out a pool lowers the sum of squares of its fill levels, so no placement ever repeats.
 //! 4. No repair waits for a balancing move.
@@ -92,12 +94,13 @@ struct Round<'a> {
     observations: &'a Observations,
     availability: &'a AvailabilityMap,
     now: Time,
-    /// Sequence number of the round, used to sample different devices and groups each time.
+    /// Sequence number of this balancing round, used to sample different devices and groups each time.
     number: usize,
     spares: SpareSelector<'a>,
     traffic: ActiveMoves,
     begun: Vec<MoveMember>,
-    /// Groups that have already been assigned a new device in this round.
+    /// Groups for which a replica move or replacement has already been chosen in this balancing round, and which must
+    /// not get a second one.
     changing: BTreeSet<GroupId>,
 }
 
@@ -170,16 +173,16 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether `device` has been up for `BALANCE_STEADY_MS` and is not in maintenance. The delay lets nodes that are
-    /// added together be filled together.
+    /// Whether `device` has been up for `BALANCE_STEADY_MS` and is not in maintenance, so that balancing may use it.
+    /// Because of the delay, nodes that are added at about the same time start to receive replicas together.
     fn is_steady(&self, device: &DeviceId) -> bool {
         let served = self.observations.served_for(device, self.now);
         served.is_some_and(|served| served >= Duration::from_millis(BALANCE_STEADY_MS))
             && !self.state.is_in_maintenance(device)
     }
 
-    /// Whether group `id` is healthy enough to move its replica off device `from`. Only that replica may lack blocks,
-    /// because its device may be full.
+    /// Whether group `id` is healthy enough for balancing to move its replica off device `from`. All other replicas
+    /// must be complete. The one on `from` may lack blocks, because that device may be too full to accept writes.
     fn may_move(&self, id: GroupId, from: &DeviceId) -> bool {
         let is_sound = |member: &DeviceId| {
             self.is_steady(member) && (member == from || !self.observations.lacks(self.state, id, member))
@@ -191,9 +194,9 @@ impl<'a> Round<'a> {
             })
     }
 
-    /// Returns the placement requirements for moving the replica of group `id` off `from`, at its reported size.
-    /// Repairs cap that size by the devices' used bytes, but those lag after a move, so the replica would seem small
-    /// enough to move back.
+    /// Returns the requirements for a device that is to take over the replica of group `id` from device `from`, using
+    /// the replica's reported size. Unlike a repair, does not cap that size by the devices' used bytes: those lag after
+    /// a move, so the replica would seem small enough to move back.
     fn vacancy(&self, id: GroupId, from: DeviceId) -> Vacancy<'a> {
         self.spares
             .vacancy(id, from)
@@ -215,10 +218,11 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Whether the balancing move of group `id` should continue.
+/// Whether the balancing move in progress in group `id` should continue.
 ///
-/// The move is cancelled when the group lacks a replica. *Why:* 1. The replica on a is moving to d, and c is
-/// ejected. 2. c returns immediately. 3. Counting d, the holder has `R` members, so c must wait until d is complete.
+/// The move is cancelled when the group loses a replica, because it would delay the repair: 1. The replica on device a
+/// is moving to d, and member c is ejected. 2. c returns immediately. 3. Counting d, the group already has its full
+/// number of members (`R`), so c cannot rejoin until d is complete.
 pub(super) fn should_continue(state: &State, standings: &AvailabilityMap, id: GroupId) -> bool {
     let volume = &state.volumes()[&id.volume];
     let group = &state.groups()[&id];

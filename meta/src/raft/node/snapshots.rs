@@ -21,7 +21,8 @@ use crate::state::snapshot::check_level;
 pub(super) struct SnapshotTracker {
     /// Size in bytes of the latest Raft snapshot.
     bytes: u64,
-    /// Feature level of the most recently started snapshot, or the cluster's initial level if there is none.
+    /// Feature level (cluster-wide format version) of the most recently started Raft snapshot, or the cluster's initial
+    /// level if there is none. A new snapshot is taken as soon as the cluster's level exceeds it.
     level: Level,
     /// While a snapshot is being written: the index up to which the log may be compacted once that snapshot is durable.
     writing: Option<u64>,
@@ -29,8 +30,8 @@ pub(super) struct SnapshotTracker {
     droppable: u64,
     /// Tick at which a snapshot was last offered to each follower, by member id.
     sent: BTreeMap<u64, u64>,
-    /// Tick until which a follower is assumed to be loading a snapshot. The leader takes snapshots less often until
-    /// then.
+    /// Raft tick until which a follower is assumed to be loading a snapshot. Until then the leader takes snapshots less
+    /// often, so that it does not compact away the log entries that the follower needs next.
     loading_until: u64,
     /// Log index and decoded state of the snapshot that Raft is about to install.
     incoming: Option<(u64, State)>,
@@ -68,8 +69,8 @@ impl<L: LogStore> MetaNode<L> {
         result
     }
 
-    /// If Raft will install the snapshot in `message`, saves its state for `install`. The conditions mirror those of
-    /// `Raft::restore`.
+    /// If Raft will install the snapshot in `message`, keeps the snapshot's decoded metadata state until `install`
+    /// needs it. The conditions mirror those of `Raft::restore`.
     pub(super) fn prepare_install(&mut self, message: &Message, state: &mut Option<State>) -> Result<(), StepError> {
         let raft = &self.raw.raft;
         let snapshot = message.get_snapshot();

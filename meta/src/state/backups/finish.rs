@@ -17,22 +17,24 @@ use crate::state::history::{ImportStep, SnapshotKind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Command with which a mover reports that a job has finished. Idempotent.
+    /// Command with which a mover (a process that executes backup jobs) reports that a job has finished. Idempotent.
     #[derive(Default)]
     pub struct FinishJob {
         /// Id of the finished job.
         pub id: u64,
         /// Result of the job. Its `time_ms` is ignored and replaced by the command's time.
         pub end: Box<JobResult>,
-        /// The store's own id, as the mover found it there.
+        /// Id that the job found written in the backup store. Must match the id that earlier jobs found under the same
+        /// store name.
         pub store_id: String,
-        /// Id of the backup series that the job worked on.
+        /// Id of the backup series (one volume's backups in the store) that the job worked on.
         pub series: String,
-        /// Id of the backup run that the job confirmed in the store; empty for none.
+        /// Id of the run (one change to the backup series, such as adding or deleting a backup) that the job completed
+        /// in the store; empty for none.
         pub run: String,
-        /// Damage that the job found, by series id.
+        /// Damaged backups that the job found, keyed by the id of the backup series (one volume's backups).
         pub damage: BTreeMap<String, Damage>,
-        /// For a restore: the volume that the mover has filled.
+        /// For a restore job: the temporary volume that the backup was restored into.
         pub restored: VolumeId,
     }
 }
@@ -54,9 +56,10 @@ record! {
 }
 
 record! {
-    /// Command that removes the backup series of deleted volumes and of removed stores, together with their bookmarks.
+    /// Command that removes the records of backup series (one volume's backups in one store) whose volume was deleted
+    /// or whose store was removed. Also removes the bookmarks that they kept as the base for incremental backups.
     pub struct DropSeries {
-        /// The series to remove.
+        /// Keys (volume id and store number) of the backup series to remove.
         pub keys: Vec<SeriesKey>,
     }
 }
@@ -158,7 +161,8 @@ impl State {
         Ok(())
     }
 
-    /// Gives a restored volume its final name, and finishes its import. The mover must not do this itself, because:
+    /// Gives a restored volume its final name, and marks the import of its data as finished. The mover (the process
+    /// that executes the restore) must not do this itself, because:
     ///
     /// 1. The mover renames the volume, and dies.
     /// 2. A guest starts using the volume.
@@ -226,8 +230,9 @@ impl State {
         }
     }
 
-    /// Records the damage that a job found in its store. Only a verification of entire series clears their recorded
-    /// damage, because a sweep does not read the data packs.
+    /// Records the damaged backups that a job found in its store. Previously recorded damage is cleared only by a job
+    /// that verified all backups of the volume. A sweep (garbage collection) cannot clear it, because it does not read
+    /// the backed-up data.
     fn note_damage(&mut self, order: &JobSpec, is_read: bool, found: &BTreeMap<String, Damage>) {
         let damaged = &mut self.backups.stores.get_mut(&order.store).expect("invariant 4").damaged;
         if is_read && order.kind == JobKind::Verify && order.backup.is_empty() {
@@ -380,8 +385,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Cancels all open jobs at the start of a metadata recovery, because jobs in an old copy of the metadata may have
-    /// finished or been cancelled since. Changes no view table, because the devices may have newer ones.
+    /// Cancels all open backup jobs at the start of a metadata recovery, because jobs in an old copy of the metadata
+    /// may have finished or been cancelled since. Their snapshots are only marked as expired: deleting them now would
+    /// change the volumes' snapshot tables, of which the devices may have newer revisions.
     pub(in crate::state) fn abandon_jobs(&mut self, time_ms: u64, first_id: u64) {
         for (id, job) in &std::mem::take(&mut self.backups.open) {
             if let Some((owner, layer)) = job.spec.owner.zip(job.snapshot) {

@@ -3,7 +3,8 @@
 //!
 //! 1. The command that takes a job's snapshot also queues the job. The command that finishes the job releases the
 //!    snapshot.
-//! 2. A series has at most one bookmark, that of its last successful backup (rule BK5).
+//! 2. A series has at most one bookmark (the marker of a deleted snapshot, used to list the blocks changed since), that
+//!    of its last successful backup (rule BK5).
 //! 3. A restored volume gets its final name in the command that finishes the job successfully, and at no other time.
 //! 4. Job ids are never reused, even after a metadata recovery. Every open job's store exists.
 
@@ -32,7 +33,8 @@ use super::model::{State, Volume};
 /// Pseudo volume id that denotes the cluster's metadata in backup jobs and series. No real volume has this id.
 pub const METADATA_ID: VolumeId = VolumeId(0);
 
-/// Key of a backup series: the volume id, and the [`Store::number`] of the backup store.
+/// Key of a backup series (the backups of one volume in one store): the volume id, and the [`Store::number`] of the
+/// backup store.
 pub type SeriesKey = (VolumeId, u64);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -50,26 +52,29 @@ record! {
     /// Record of an external backup store, created with the store's first job.
     #[derive(Default)]
     pub struct Store {
-        /// Unique number of the store: the id of its first job. So a store that reuses the name of a removed one
-        /// inherits no series.
+        /// Unique number of the backup store: the id of its first job. Backup series are keyed by this number instead
+        /// of the store's name, so a store that reuses the name of a removed one inherits none of its series.
         pub number: u64,
-        /// The store's own id, as found there by the first successful job (rule BK9); empty until then.
+        /// Id that is written in the backup store itself, as read by the first successful job; empty until then. Later
+        /// jobs must find the same id, so that a wrong or empty store is detected (rule BK9).
         pub id: String,
         /// Unix time in milliseconds at which the store's first job was queued.
         pub since_ms: u64,
-        /// Whether this cluster has written a backup run to the store.
+        /// Whether any job of this cluster has successfully changed the backups in this store.
         pub is_written: bool,
         /// Result of the store's last sweep (garbage collection), if any.
         pub sweep: Option<JobResult>,
-        /// Damage that movers have found in the store, by series id.
+        /// Damaged backups that movers (the processes that execute backup jobs) have found in the store, keyed by the
+        /// id of the backup series (one volume's backups).
         pub damaged: BTreeMap<String, Damage>,
     }
 }
 
 record! {
-    /// Damage that a mover has found in a backup series.
+    /// Corrupt or missing data that a mover (a process that executes backup jobs) has found in a backup series, the
+    /// backups of one volume in one store.
     pub struct Damage {
-        /// Name of the series' volume; empty if the series' catalog cannot be read.
+        /// Name of the volume whose backups are damaged; empty if the catalog that lists those backups cannot be read.
         pub volume: String,
         /// Human-readable description of the damage.
         pub message: String,
@@ -80,15 +85,19 @@ record! {
     /// A backup series: the backups of one volume in one store. All times are Unix times in milliseconds.
     #[derive(Default)]
     pub struct Series {
-        /// Id of the series in the store; empty before the first successful backup.
+        /// Id under which the backup store keeps this volume's backups; empty before the first successful backup.
         pub id: String,
-        /// Id of the last backup run that the cluster has confirmed (rule BK9).
+        /// Id of the last run (one change to this series in the store, such as adding or deleting a backup) that the
+        /// cluster knows to have completed. Later jobs require the store to contain that run, which detects a store
+        /// that has lost recent changes (rule BK9).
         pub run: String,
         /// Unix time in milliseconds at which the series' first job was queued.
         pub since_ms: u64,
-        /// Timestamp used in the most recently assigned backup name, as Unix time in milliseconds.
+        /// Timestamp in the name of the most recently queued backup, as Unix time in milliseconds. Backups are named by
+        /// timestamp, so the next one must use a later second.
         pub named_ms: u64,
-        /// Layer of the bookmark left by the last successful backup, the base for the next incremental one.
+        /// Layer number of the bookmark left by the last successful backup. A bookmark marks the position of a deleted
+        /// snapshot, so that the next incremental backup can list the blocks changed since.
         pub bookmark: Option<Layer>,
         /// The last successful backup, unless it has been deleted.
         pub last: Option<BackupRecord>,
@@ -108,7 +117,8 @@ record! {
         pub backup: String,
         /// Latest Unix time in milliseconds at which the volume is known to have matched the backup.
         pub time_ms: u64,
-        /// The volume's change count and size in bytes at the time of the backup. `None` if the backup may be
+        /// The volume's change count (a counter that stays the same while the volume is not written) and size in bytes
+        /// at the time of the backup, used to skip backups of an unchanged volume. `None` if the backup may be
         /// incomplete.
         pub content: Option<(u64, u64)>,
     }
@@ -139,11 +149,12 @@ record! {
         pub kind: JobKind,
         /// Name of the backup store.
         pub store: String,
-        /// Id of the backup series. A backup job instead uses whichever series its volume has when the job runs.
+        /// Id of the backup series (one volume's backups in the store) that the job works on. A job that creates a
+        /// backup ignores this, and uses whichever series its volume has when the job executes.
         pub series: String,
-        /// Full name of the volume that owns the series. The name also determines the tenant.
+        /// Full name of the volume whose backups the job works on. The name also determines the tenant.
         pub volume: String,
-        /// Id of the volume that owns the series, if that volume belongs to this cluster.
+        /// Id of the volume whose backups the job works on, if that volume belongs to this cluster.
         pub owner: Option<VolumeId>,
         /// Name of the backup to create, restore, delete or verify.
         pub backup: String,
@@ -164,17 +175,20 @@ record! {
     pub struct RestoreOptions {
         /// Name of the volume to create.
         pub target: String,
-        /// Whether the new volume becomes the owner of the backup series.
+        /// Whether the new volume takes over the original volume's backup series, so that its next backup is an
+        /// increment on the restored one.
         pub take_over: bool,
-        /// If set, reads the store's contents as of this Unix time in milliseconds.
+        /// If set, the restore reads the backup store as it was at this Unix time in milliseconds, using the store's
+        /// object versioning.
         pub as_of_ms: Option<u64>,
         /// Whether to create the new volume without encryption.
         pub decrypt: bool,
         /// Whether damaged blocks are restored as zeroes instead of failing the job.
         pub skip_damaged: bool,
-        /// Key-encryption key for the new volume; `None` uses that of the original volume.
+        /// Name of the key-encryption key for the new volume; `None` uses that of the original volume.
         pub kek: Option<String>,
-        /// Placement profile for the new volume; `None` uses the original volume's settings.
+        /// Name of the placement profile (a named set of replication and device-selection settings) for the new volume;
+        /// `None` uses the original volume's settings.
         pub profile: Option<String>,
     }
 }
@@ -188,9 +202,11 @@ record! {
         pub request: RequestId,
         /// Number of jobs created by the same request, one per volume.
         pub group_volumes: u32,
-        /// Layer of the snapshot that was taken for this job, in the volume `spec.owner`.
+        /// Layer number that identifies the snapshot taken for this job, within the volume `spec.owner`. `None` if the
+        /// job needs no snapshot.
         pub snapshot: Option<Layer>,
-        /// For a restore: the partially filled volume that a mover most recently created for it.
+        /// For a restore job: the temporary volume that the backup is being restored into. If the job was retried, this
+        /// is the most recently created one.
         pub partial: Option<VolumeId>,
         /// Name of the principal that requested the job; empty if the leader did.
         pub creator: String,
@@ -211,7 +227,7 @@ record! {
         pub failure: Option<JobFailureReason>,
         /// Bytes read from the volume or written to it.
         pub volume_bytes: u64,
-        /// Bytes uploaded to, downloaded from, or swept from the store.
+        /// Bytes uploaded to the backup store, downloaded from it, or deleted from it by garbage collection.
         pub store_bytes: u64,
         /// Bytes that were unreadable in the cluster during a backup, or replaced by zeroes during a restore.
         pub lost_bytes: u64,
@@ -231,8 +247,8 @@ record! {
 }
 
 impl Store {
-    /// Returns the failure of the store's last sweep. Ignores cancellation, and damaged backups, which are reported as
-    /// a separate problem.
+    /// Returns the reason why the store's last sweep (garbage collection) failed, if it did. Ignores a cancelled sweep,
+    /// and a failure caused by damaged backups, which are reported as a separate problem.
     pub(crate) fn sweep_failure(&self) -> Option<&JobFailureReason> {
         let failure = self.sweep.as_ref()?.failure.as_ref();
         failure.filter(|it| !it.is(Code::Cancelled) && !it.is(Code::BackupDamaged))
@@ -312,8 +328,8 @@ impl JobSpec {
         self.restore.as_ref().map(|restore| restore.target.as_str())
     }
 
-    /// Returns whether the caller may access the tenant of the job's series and, for a restore, that of the new volume
-    /// (rule BK14).
+    /// Returns whether `access` permits `rpc` for the tenant whose backups the job works on and, for a restore, also
+    /// for the tenant of the new volume (rule BK14).
     pub(crate) fn is_within(&self, access: &Access, rpc: Rpc) -> bool {
         let mut names = self.target().into_iter().chain([self.volume.as_str()]);
         names.all(|name| access.permits(rpc, tenant_of(name), false))
@@ -382,15 +398,17 @@ pub(crate) fn no_job(id: u64) -> Refusal {
 }
 
 impl State {
-    /// Returns whether an open restore job created this volume. Movers may not change any other volume.
+    /// Returns whether an unfinished restore job created this volume. Movers (the processes that execute backup jobs)
+    /// may change only such volumes.
     pub(super) fn is_being_restored(&self, id: VolumeId, volume: &Volume) -> bool {
         self.backups
             .restore_into(&volume.name)
             .is_some_and(|job| self.backups.open[&job].partial == Some(id))
     }
 
-    /// Links a newly created volume to its restore job, but only if a mover created it. A job must never delete a
-    /// user's volume.
+    /// Records a newly created volume as the temporary volume of its restore job, but only if the caller is a mover (a
+    /// process that executes backup jobs). A failed job deletes its temporary volume, which must never be a user's
+    /// volume.
     pub(super) fn note_creator(&mut self, time_ms: u64, caller: &Caller, id: VolumeId) {
         if let Some(job) = self.backups.restore_into(&self.volumes[&id].name)
             && self.access(caller, time_ms).is_ok_and(|it| it.roles.has(Role::Mover))
@@ -399,7 +417,8 @@ impl State {
         }
     }
 
-    /// Returns whether the series' volume has been deleted, or its store has been removed.
+    /// Returns whether a backup series (one volume's backups in one store) is orphaned: its volume has been deleted, or
+    /// its store has been removed.
     pub(crate) fn is_orphan(&self, (volume, number): SeriesKey) -> bool {
         self.is_deleted(volume) || self.backups.stores.values().all(|store| store.number != number)
     }

@@ -16,7 +16,8 @@ use crate::state::tenants::check_volume_name;
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Command that queues a backup-store job that needs no snapshot. Idempotent by request id.
+    /// Command that queues a job on an external backup store that needs no volume snapshot, such as a restore or a
+    /// verification. Idempotent by request id.
     pub struct QueueJob {
         /// Request id, used to recognise retries.
         pub request: RequestId,
@@ -35,7 +36,9 @@ pub(crate) fn snapshot_name(store: &str, request: RequestId) -> String {
     format!("backup-{store}-{:012x}", (bits ^ (bits >> 64)) % (1 << 48))
 }
 
-/// Returns the snapshot's change count and size in bytes, if known. See [`BackupRecord::content`](super::BackupRecord::content).
+/// Returns the volume's change count (a counter that stays the same while the volume is not written) and size in bytes
+/// as of `snapshot`, if known. Equal values mean equal contents. See
+/// [`BackupRecord::content`](super::BackupRecord::content).
 pub(super) fn content_of(snapshot: &Snapshot) -> Option<(u64, u64)> {
     Some((snapshot.changes?, snapshot.size_bytes))
 }
@@ -59,7 +62,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that one job with `spec` can be queued for each of `volumes`.
+    /// Checks that one backup-store job with the parameters `order` can be queued for each of `volumes`.
     pub(in crate::state) fn check_job_spec(&self, order: &JobSpec, volumes: &[&str]) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         check_store_name(&order.store)?;
@@ -158,8 +161,9 @@ impl State {
         self.queue(time_ms, by, request, jobs);
     }
 
-    /// Returns whether the schedule's last backup has the same contents as the snapshot, and if so updates that
-    /// backup's timestamp. A guest that only reads must not make a schedule replace its backups.
+    /// Returns whether the snapshot `layer` of volume `id` has the same contents as the last backup of the requesting
+    /// schedule, and if so updates that backup's timestamp. The new backup is then skipped, so that identical copies of
+    /// an unchanged volume do not push older backups out of retention.
     fn note_unchanged(&mut self, time_ms: u64, order: &JobSpec, id: VolumeId, layer: Layer) -> bool {
         let content = content_of(&self.volumes[&id].history.snapshots[&layer]);
         let Some(series) = self

@@ -1,5 +1,6 @@
-//! Decides claims made for block devices, and evicts guests. A block device never takes a volume from a live guest
-//! (D7), but may follow one as its migration target (D8). An operator may evict any guest.
+//! Decides whether a guest that uses a volume as a block device is granted the volume, and evicts guests. A new block
+//! device never takes a volume from a live guest (D7), but may read alongside one as its live-migration target (D8). An
+//! operator may evict any guest.
 
 use cairn_api::Code;
 use cairn_proto::guests::{Claim, ClaimKind, Verdict};
@@ -27,7 +28,7 @@ record! {
 }
 
 impl Guests {
-    /// Returns whether a guest has the volume, or has just left it to a migration target that follows it.
+    /// Returns whether a guest has the volume, or the target of a live migration is waiting to take it over.
     pub fn is_taken(&self) -> bool {
         self.guest.is_some() || self.has_follower()
     }
@@ -81,8 +82,9 @@ impl Guests {
 }
 
 impl Volume {
-    /// Returns whether the volume's holder is the export run that serves its guest, or may be that run after a metadata
-    /// recovery. A holder that only probes is no evidence that the guest is alive.
+    /// Returns whether the volume's holder is the export process that serves its current guest, or may be that process
+    /// as far as is known after a metadata recovery. Only such a holder is evidence that the guest is alive; one that
+    /// merely reads the volume, for example for a backup, is not.
     pub(crate) fn is_guest_held(&self) -> bool {
         let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker);
         self.guests.guest.as_ref().is_some_and(|owner| {
@@ -93,7 +95,8 @@ impl Volume {
         })
     }
 
-    /// Evicts the current guest: moves its name to `lost`, and lets a repair worker fence the holder.
+    /// Evicts the current guest: records it as having lost the volume, and allows a repair worker (a storage node) to
+    /// attach the volume, which fences the guest's holder.
     pub(crate) fn evict(&mut self, by: &str, time_ms: u64) {
         self.guests.take_disk(by, time_ms);
         self.history.evicted = Some(self.guests.turn);

@@ -1,9 +1,9 @@
-//! Tracks whether a volume was written between snapshots, so that a guest that only reads does not make a schedule
-//! replace its snapshots.
+//! Tracks whether a volume was written between snapshots, so that a schedule does not replace older snapshots with
+//! identical new ones while the guest only reads.
 //!
-//! Each snapshot cut uses one write number. So if two cuts have consecutive numbers, the holder wrote nothing between
-//! them. A release reports the number that the next cut would have. Whenever the metadata service lacks this
-//! information, it assumes a change.
+//! A holder numbers its writes, and taking a snapshot (a cut) uses up one write number too. So if two cuts have
+//! consecutive numbers, the holder wrote nothing between them. When a holder releases the volume, it reports the number
+//! that the next cut would have. Whenever the metadata service lacks this information, it assumes a change.
 
 use cairn_proto::ids::{Generation, Layer};
 
@@ -15,15 +15,16 @@ record! {
     pub struct Changes {
         /// Counter that increases whenever the contents may have changed. Equal counts imply equal contents.
         pub count: u64,
-        /// Set while a guest may have made writes that `count` does not reflect: the guest's generation, and the last
-        /// write number that `count` covers.
+        /// Set while a guest may have made writes that `count` does not reflect yet: the generation of the guest's
+        /// attachment, and the sequence number of its last write that `count` covers.
         pub open: Option<(Generation, u64)>,
     }
 }
 
 impl Changes {
-    /// Returns the value to use after a metadata recovery, with a `count` above that of every earlier snapshot.
-    /// `last_number` must be above the layers of those snapshots.
+    /// Returns the change-tracking state to use after a metadata recovery, with a `count` above that of every earlier
+    /// snapshot, so that the volume is not mistaken as unchanged. The count is derived from `last_number`, which must
+    /// be above the layer numbers of those snapshots.
     pub(in crate::state) fn after_recovery(last_number: Layer) -> Changes {
         Changes {
             count: u64::from(last_number.0) << 32,
@@ -31,20 +32,23 @@ impl Changes {
         }
     }
 
-    /// Records the start of a new attachment. If the previous one ended without a release, counts that as a change.
+    /// Records the start of a new attachment. If the previous guest's attachment ended without a clean release,
+    /// increments the change count, because its writes are unknown.
     pub(super) fn begin(&mut self, generation: Generation, is_repair_worker: bool) {
         self.count += u64::from(self.open.is_some());
         self.open = (!is_repair_worker).then_some((generation, 0));
     }
 
-    /// Records that a guest's holder has cut a snapshot at write number `number`.
+    /// Records that a guest's holder has taken a snapshot, which used the write sequence number `number`. Increments
+    /// the change count unless that number shows that nothing was written since the previous snapshot or the attach.
     pub(super) fn cut(&mut self, generation: Generation, number: u64) {
         self.end(generation, Some(number));
         self.open = Some((generation, number));
     }
 
-    /// Records that a guest's holder has released the volume. Counts a change unless `next_write` proves that nothing
-    /// was written.
+    /// Records that a guest's holder has released the volume. Increments the change count, unless `next_write`, the
+    /// sequence number that its next write would have had, proves that nothing was written since the last snapshot or
+    /// the attach.
     pub(in crate::state) fn end(&mut self, generation: Generation, next_write: Option<u64>) {
         let last = next_write.and_then(|next| Some((generation, next.checked_sub(1)?)));
         let open = self.open.take();

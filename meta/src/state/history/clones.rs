@@ -19,7 +19,7 @@ use crate::state::{Outcome, Refusal};
 record! {
     /// Command that creates a volume as a clone of a snapshot. Idempotent.
     pub struct CloneVolume {
-        /// The snapshot to clone, as (volume id, layer).
+        /// The snapshot to clone, as (volume id, layer number of the snapshot).
         pub source: (VolumeId, Layer),
         /// Parameters of the new volume. The clone of an encrypted volume is encrypted too, by default under the same
         /// key-encryption key.
@@ -28,13 +28,13 @@ record! {
 }
 
 record! {
-    /// Command that clones the current contents of a volume. Clones of an unchanged volume share one hidden snapshot
-    /// (rule C8).
+    /// Command that clones the current contents of a volume, by way of a hidden snapshot that users do not see. Clones
+    /// made while the volume is unchanged share one such snapshot (rule C8).
     pub struct CloneHead {
         /// The volume to clone.
         pub source: VolumeId,
-        /// Layer of a snapshot that was just taken for this clone, if any. That snapshot becomes hidden, or is deleted
-        /// if an identical hidden one exists.
+        /// Layer number of a snapshot that was just taken to serve as the source of this clone, if any. That snapshot
+        /// becomes hidden from users, or is deleted if a hidden one with identical contents exists.
         pub taken: Option<Layer>,
         /// Parameters of the new volume, as in [`CloneVolume`].
         pub volume: CreateVolume,
@@ -79,9 +79,10 @@ impl State {
             .collect()
     }
 
-    /// Returns whether the chain from [`origins_of`](Self::origins_of) ends at a missing origin that can never return.
-    /// That is so if the origin's volume is deleted, or is served without that snapshot and no holder or device can
-    /// still report a newer table.
+    /// Returns whether clone `id` depends on a snapshot that is permanently lost: whether the chain of source snapshots
+    /// from [`origins_of`](Self::origins_of) ends at a missing one that cannot reappear. That is so if the snapshot's
+    /// volume is deleted, or if that volume lacks the snapshot after a metadata recovery and no holder or device can
+    /// still report a newer list of snapshots.
     pub fn is_origin_gone(&self, id: VolumeId) -> bool {
         let last = self.origins_of(id).last().map_or(id, |origin| origin.volume);
         let Some(origin) = self.volumes.get(&last).and_then(|volume| volume.history.origin) else {
@@ -226,8 +227,9 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Checks that a user has requested flattening before a holder may remove the clone's origin. The clone's snapshots
-    /// read from the origin too.
+    /// Checks that a user has requested flattening (copying the source snapshot's data into the clone) before a holder
+    /// may remove the clone's link to that snapshot. Removing the link affects the clone's own snapshots too, because
+    /// they also read through it.
     pub(in crate::state) fn check_flattens(&self, volume: &VolumeRef) -> Result<(), Refusal> {
         let (_, volume) = self.find(volume)?;
         if volume.history.origin.is_none() || volume.history.flatten {
@@ -265,8 +267,8 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Applies `change` to the snapshot that `origin` refers to, then records in the view table whether that snapshot
-    /// has clones.
+    /// Applies `change` to the snapshot that a clone's `origin` refers to, then updates that snapshot's "has clones"
+    /// flag in its volume's view table (the snapshot tree that is sent to the devices).
     pub(in crate::state) fn change_source(&mut self, origin: &CloneOrigin, change: impl FnOnce(&mut Snapshot)) {
         if self.source_of(origin).is_none() {
             return;
@@ -284,8 +286,9 @@ impl State {
         }
     }
 
-    /// Removes a deleted or flattened `clone` from its origin snapshot. A hidden snapshot is deleted together with its
-    /// last clone.
+    /// Removes `clone`, which was deleted or made independent by flattening, from the list of clones of its source
+    /// snapshot `origin`. If that snapshot was already deleted and kept only for its clones, it is removed together
+    /// with the last one.
     pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
         self.change_source(origin, |source| {
             source.clones.remove(&clone);

@@ -1,4 +1,5 @@
-//! Deletes snapshots. A snapshot is removed, hidden until its last clone is gone, or reduced to a bookmark.
+//! Deletes snapshots. A deleted snapshot is removed, or hidden until its last clone is gone, or reduced to a bookmark:
+//! a marker without data, kept for listing the blocks changed since.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +15,14 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Command that atomically deletes snapshots and bookmarks. Entries that are already gone are ignored.
+    /// Command that atomically deletes snapshots and bookmarks (markers of deleted snapshots). Entries that are already
+    /// gone are ignored.
     #[derive(Default)]
     pub struct DeleteSnapshots {
-        /// The snapshots and bookmarks to delete, as (volume id, layer).
+        /// The snapshots and bookmarks to delete, as (volume id, layer number of the snapshot).
         pub snapshots: Vec<(VolumeId, Layer)>,
-        /// Whether to keep a bookmark (name and cut) of each deleted snapshot.
+        /// Whether to keep a bookmark of each deleted snapshot: its name and last write version, for listing the blocks
+        /// changed since.
         pub keep_bookmark: bool,
         /// Whether a snapshot that has clones is hidden and deleted after its last clone, instead of failing the
         /// command.
@@ -32,14 +35,16 @@ record! {
 }
 
 record! {
-    /// Command that reassigns the layers of deleted snapshot branches to a live view, once all replicas have removed
-    /// their pages (rule V15).
+    /// Command that reassigns the layer numbers of deleted snapshot branches to the volume's writable head. These
+    /// layers belong to no snapshot until all replicas have removed their index pages, after which the holder sends
+    /// this command (rule V15).
     pub struct CloseSpans {
-        /// The volume whose view table is changed.
+        /// The volume whose deleted snapshot branches have been cleaned up.
         pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Revision of the view table under which the holder verified that no replica has pages left to remove.
+        /// Revision of the volume's view table (its tree of snapshots) under which the holder verified that no replica
+        /// still has index pages of deleted snapshots. Must be the current revision.
         pub table_revision: TableRevision,
     }
 }

@@ -29,7 +29,7 @@ record! {
     pub struct Import {
         /// The client that performs the import.
         pub client: ClientId,
-        /// Layer of the snapshot to roll back to if the import fails. `None` if the import created the volume.
+        /// Layer number of the snapshot to roll back to if the import fails. `None` if the import created the volume.
         pub undo: Option<Layer>,
     }
 }
@@ -59,15 +59,15 @@ record! {
 }
 
 impl Volume {
-    /// Returns the import that the leader can undo now: its client is gone and, if a rollback is needed, the replicas
-    /// are equal.
+    /// Returns the unfinished import into this volume if the leader can undo it now: the importing client is gone and,
+    /// if a rollback is needed, all in-sync replicas are known to have identical contents.
     pub(crate) fn abandoned_import(&self) -> Option<Import> {
         let import = self.history.import.filter(|_| self.trash.is_none())?;
         (self.is_at_rest() || (import.undo.is_none() && !self.is_held_for_guest())).then_some(import)
     }
 
-    /// Fails if an import by a client other than `client` is in progress. Clients retry on this error, so a guest
-    /// waits.
+    /// Fails if a client other than `client` is importing data into the volume. Clients retry on this error, so a guest
+    /// waits until the import has ended.
     pub(in crate::state) fn check_no_import(&self, client: Option<ClientId>) -> Result<(), Refusal> {
         if self.history.import.is_none_or(|import| Some(import.client) == client) {
             return Ok(());

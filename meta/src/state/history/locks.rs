@@ -25,23 +25,26 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// A deletion lock on a snapshot. It expires only when both deadlines have passed.
+    /// A deletion lock on a snapshot. It has a deadline on the wall clock and one on a monotonic clock, and expires
+    /// only when both have passed.
     #[derive(Copy, Default)]
     pub struct Lock {
         /// Wall-clock deadline of the lock, as Unix time in milliseconds.
         pub until_ms: u64,
-        /// Deadline in milliseconds on the cluster's lock clock, which is unaffected by wall-clock jumps.
+        /// Deadline in milliseconds on the cluster's lock clock: a replicated monotonic clock that runs while the
+        /// cluster has a leader, and is unaffected by wall-clock jumps.
         pub until_clock_ms: u64,
     }
 }
 
 record! {
-    /// A range of layers whose snapshots are locked. This is the compact form of locks that a volume descriptor stores.
+    /// A range of snapshots, by layer number, that are locked against deletion. This is the compact form in which locks
+    /// are stored in the volume descriptor on the devices, so that they survive a loss of the metadata.
     #[derive(Copy)]
     pub struct LockSpan {
-        /// First layer of the range.
+        /// Layer number of the first locked snapshot in the range.
         pub first: Layer,
-        /// Last layer of the range, inclusive.
+        /// Layer number of the last locked snapshot in the range, inclusive.
         pub last: Layer,
         /// The latest [`Lock::until_ms`] of the snapshots in the range.
         pub until_ms: u64,
@@ -51,7 +54,7 @@ record! {
 record! {
     /// Command that locks a snapshot against deletion, or extends its lock.
     pub struct LockSnapshot {
-        /// The snapshot to lock, as (volume id, layer).
+        /// The snapshot to lock, as (volume id, layer number of the snapshot).
         pub snapshot: (VolumeId, Layer),
         /// Duration of the lock in milliseconds, counted from now.
         pub length_ms: u64,
@@ -61,7 +64,8 @@ record! {
 record! {
     /// Command that advances the lock clock, the replicated monotonic clock that snapshot locks expire by.
     pub struct AdvanceLockClock {
-        /// New reading of the lock clock in milliseconds. A value below the current reading is ignored.
+        /// New reading, in milliseconds, of the replicated monotonic clock that snapshot locks expire by. A value below
+        /// the current reading is ignored.
         pub clock_ms: u64,
     }
 }
@@ -109,8 +113,9 @@ impl History {
         self.snapshots.values().filter_map(|it| Some(it.lock?.until_ms)).max()
     }
 
-    /// Summarises the snapshot locks for the volume descriptor. If there are too many, adjacent locks share a span,
-    /// which errs on the side of locking more.
+    /// Summarises the snapshots' deletion locks as at most `LOCK_SPANS_MAX` ranges of snapshots, for the volume
+    /// descriptor stored on the devices. If there are more locks, adjacent ones share a range with their latest
+    /// deadline, which errs on the side of locking more.
     pub(in crate::state) fn lock_spans(&self) -> Vec<LockSpan> {
         let locks = Vec::from_iter(
             self.snapshots
@@ -185,8 +190,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Restores the snapshot locks listed in a descriptor (`spans`), for a volume that a metadata recovery has put back
-    /// into service.
+    /// Restores the snapshot deletion locks of a volume that a metadata recovery has put back into service. `spans` are
+    /// the ranges of locked snapshots from the volume descriptor that its devices have kept.
     pub(in crate::state) fn restore_locks(&mut self, time_ms: u64, id: VolumeId, spans: &[LockSpan]) {
         for span in spans
             .iter()
@@ -201,8 +206,8 @@ impl State {
         }
     }
 
-    /// Checks that the replicas of volume `id` that a metadata recovery has kept may be discarded. Fails if they may be
-    /// the last replicas of a locked snapshot.
+    /// Checks that an operator may discard the replicas of volume `id` that a metadata recovery found on devices but
+    /// did not put into service. Fails if they may be the last replicas of a snapshot that is locked against deletion.
     pub(in crate::state) fn check_discovered_unlocked(&self, time_ms: u64, id: VolumeId) -> Result<(), Refusal> {
         if let Some(volume) = self.volumes.get(&id) {
             let has_lost =

@@ -1,11 +1,13 @@
-//! The snapshot history of a volume: its view table, its snapshots and bookmarks, and the origin of a clone.
-//! Invariants:
+//! The snapshot history of a volume: its view table (the tree of its snapshots and its writable head), its snapshots
+//! and bookmarks, and the snapshot that a clone was made from. A snapshot is identified by the number of its layer: the
+//! writes made since the previous snapshot. Invariants:
 //!
 //! 1. Each layer number is allocated only once (rule V11).
-//! 2. The snapshots that are not bookmarks (`SnapshotKind::Bookmark`) are exactly the kept views of the table, excluding the head.
+//! 2. The snapshots that are not bookmarks (`SnapshotKind::Bookmark`) are exactly the kept views of the table,
+//!    excluding the head.
 //! 3. A snapshot lists its clones, and is not deleted while it has any.
-//! 4. Each change of the table clears `table_applied` and raises the descriptor's revision. So a holder that has missed a task
-//!    learns of the change in the response to its next report.
+//! 4. Each change of the table clears `table_applied` and raises the revision of the volume's descriptor. So a holder
+//!    that has missed the notification of a change learns of it in the response to its next report.
 //! 5. A command that takes a list computes all new records before it stores any, so that it is atomic.
 
 mod changes;
@@ -49,19 +51,25 @@ use crate::limits::VOLUMES_AT_ONCE_MAX;
 pub struct RequestId(pub [u8; 16]);
 
 record! {
-    /// A volume's snapshot-related state: view table, snapshots, bookmarks, clone origin, rollback and import.
+    /// A volume's snapshot-related state: the tree of its snapshots, the record of each snapshot, the snapshot that it
+    /// was cloned from, its last rollback, and any import in progress.
     #[derive(Default)]
     pub struct History {
-        /// The table of the volume's views: its writable head and its snapshots.
+        /// The volume's view table: the tree of its snapshots and its writable head, with the range of writes that
+        /// belongs to each.
         pub table: ViewTable,
-        /// Highest layer number allocated so far.
+        /// Highest layer number allocated so far. A layer holds the writes between two snapshots; each snapshot attempt
+        /// or rollback takes a new number.
         pub last_number: Layer,
-        /// Whether every in-sync replica has the current `table`, is synced through each snapshot's cut, and has no
-        /// pages of deleted views left to remove.
+        /// Whether every in-sync replica has fully applied the snapshot tree in `table`: it has stored the table, has
+        /// all writes that belong to each snapshot, and has removed the index pages of deleted snapshots.
         pub table_applied: bool,
-        /// The volume's snapshots and bookmarks, by layer.
+        /// The volume's snapshots and bookmarks (markers of deleted snapshots), keyed by layer number, which increases
+        /// with each snapshot.
         pub snapshots: BTreeMap<Layer, Snapshot>,
-        /// Summary of the snapshots' locks. Set only in a volume descriptor, which is too small to hold `snapshots`.
+        /// Compact summary of which snapshots are locked against deletion. Set only in a record that comes from a
+        /// volume descriptor (the copy of the volume's settings on its devices), which is too small to hold
+        /// `snapshots`.
         pub described_locks: Vec<LockSpan>,
         /// The snapshot that this volume was cloned from. `None` if it is not a clone, or has been flattened.
         pub origin: Option<CloneOrigin>,
@@ -69,16 +77,18 @@ record! {
         pub flatten: bool,
         /// Largest size in bytes that the volume had before a rollback shrank it.
         pub largest_bytes: u64,
-        /// The last generation that was granted to a client other than a repair worker.
+        /// The last generation that was granted to an ordinary client, as opposed to a repair worker (a storage node
+        /// that attaches the volume only to repair it).
         pub guest_generation: Generation,
         /// Record of the volume's most recent rollback, if any.
         pub rollback: Option<LastRollback>,
-        /// The turn that began when an eviction or forced rollback took the volume from its guest. While set, a repair
-        /// worker must fence the holder.
+        /// The volume's turn (count of grants to guests) just after an eviction or forced rollback took the volume from
+        /// its guest. While this is set, a repair worker must attach the volume to fence the old holder.
         pub evicted: Option<GuestTurn>,
-        /// Revision of the view table that the last metadata recovery found.
+        /// Revision of the volume's view table (its tree of snapshots) that the last metadata recovery found.
         pub found_revision: TableRevision,
-        /// Latest generation in which blocks may have changed without getting a newer version. See
+        /// Latest generation in which blocks may have changed without getting a newer write version, as when a clone is
+        /// flattened. A replica that was offline then cannot catch up by fetching only newer versions. See
         /// [`VolumeViews::rewritten`].
         pub rewritten: Generation,
         /// Tracks whether the volume may have been written between snapshots.
@@ -91,38 +101,44 @@ record! {
 }
 
 numbered! {
-    /// Lifecycle state of a snapshot record: live, hidden, or reduced to a bookmark.
+    /// Lifecycle state of a snapshot record: live, deleted but kept hidden for its clones, or reduced to a bookmark
+    /// that has no data.
     pub enum SnapshotKind {
         /// A live snapshot, with its name and data.
         Live = 1,
         /// A deleted snapshot whose data is kept until its last clone is gone. Its name can be reused.
         Hidden = 2,
-        /// A bookmark: only the name and cut of a deleted snapshot, kept for listing changed blocks.
+        /// A bookmark: only the name and last write version of a deleted snapshot, kept for listing the blocks changed
+        /// since.
         Bookmark = 3,
     }
 }
 
 record! {
-    /// Record of a volume snapshot, or of the bookmark that remains after its deletion.
+    /// Record of a volume snapshot, or of the bookmark (a marker without data, for listing changed blocks) that may
+    /// remain after its deletion.
     pub struct Snapshot {
-        /// Snapshot name, unique among the volume's snapshots and bookmarks that are not hidden.
+        /// Snapshot name. Unique within the volume, except that a deleted snapshot kept only for its clones no longer
+        /// reserves its name.
         pub name: String,
-        /// Whether the snapshot is live, hidden, or only a bookmark.
+        /// Whether the snapshot is live, deleted but kept hidden for its clones, or only a bookmark without data.
         pub kind: SnapshotKind,
         /// Id of the request that created the snapshot.
         pub request: RequestId,
         /// Whether the request that created this snapshot covered several volumes.
         pub is_multi_volume: bool,
-        /// Whether the guest's file systems were frozen when the snapshot was cut.
+        /// Whether the guest's file systems were frozen (quiesced) when the snapshot was taken.
         pub is_frozen: bool,
         /// Reason why the guest's file systems were not frozen, if a freeze was requested.
         pub freeze_failure: Option<String>,
-        /// The view that now contains this snapshot's layer. `None` for a bookmark on a deleted branch of the history.
+        /// Layer number of the view (a snapshot or the writable head) that now contains this snapshot's writes: the
+        /// snapshot itself or, after its deletion, the view that they were merged into. `None` for a bookmark on a
+        /// deleted branch of the history.
         pub view: Option<Layer>,
-        /// Write version at which the snapshot was cut. The snapshot shows the newest version of each block up to this
-        /// one.
+        /// The last write version that the snapshot includes. The snapshot shows the newest version of each block up to
+        /// this one.
         pub cut: Version,
-        /// Size of the volume in bytes when the snapshot was cut.
+        /// Size of the volume in bytes when the snapshot was taken.
         pub size_bytes: u64,
         /// Time at which the snapshot was taken, as the proposer's Unix time in milliseconds.
         pub taken_ms: u64,
@@ -145,7 +161,8 @@ record! {
         pub clones: BTreeSet<VolumeId>,
         /// Whether the snapshot had clones before a metadata recovery, which may not have found all of them.
         pub may_have_clones: bool,
-        /// The volume's [`Changes::count`] when the snapshot was cut, if known.
+        /// The volume's [`Changes::count`] when the snapshot was taken, if known. Snapshots with equal counts have no
+        /// writes between them.
         pub changes: Option<u64>,
     }
 }
@@ -178,8 +195,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns the snapshot's unique id. A later snapshot with the same name and request id has a different layer, and
-    /// so a different id.
+    /// Returns the snapshot's unique id, derived from its request id, its `volume` and its `layer` number. Layer
+    /// numbers are never reused, so a later snapshot gets a different id even if it has the same name and request id.
     pub fn id(&self, volume: VolumeId, layer: Layer) -> [u8; 16] {
         (u128::from_be_bytes(self.request.0) ^ ((u128::from(volume.0) << 64) | u128::from(layer.0))).to_be_bytes()
     }
@@ -189,7 +206,8 @@ impl Snapshot {
         self.changes.is_some() && (self.changes, self.size_bytes) == (other.changes, other.size_bytes)
     }
 
-    /// Returns whether the snapshot has data that its devices have not yet confirmed as frozen.
+    /// Returns whether the snapshot has data, and the devices have not yet confirmed that they have frozen it, that is,
+    /// have all its writes and accept no new content for it.
     pub fn is_unconfirmed(&self) -> bool {
         !self.confirmed && self.kind != SnapshotKind::Bookmark
     }
@@ -207,14 +225,15 @@ impl Snapshot {
 }
 
 impl History {
-    /// Finds the snapshot or bookmark called `name`, ignoring hidden snapshots.
+    /// Finds the snapshot or bookmark called `name`. Ignores hidden snapshots: deleted ones that are kept only for
+    /// their clones.
     pub fn named(&self, name: &str) -> Option<(Layer, &Snapshot)> {
         let mut all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));
         all.find(|(_, snapshot)| snapshot.name == name && snapshot.kind != SnapshotKind::Hidden)
     }
 
-    /// Returns whether the devices may not have fully applied the current view table. Only a holder can bring them up
-    /// to date.
+    /// Returns whether the volume's devices may not have fully applied its current view table (the tree of its
+    /// snapshots). The volume must then be attached, because only a holder sends the table to the devices.
     pub fn is_table_pending(&self) -> bool {
         !self.table_applied && !self.table.is_first()
     }
@@ -243,7 +262,8 @@ impl History {
 }
 
 impl Volume {
-    /// Returns the view table and related snapshot state that the volume's holder needs.
+    /// Returns the view table (the tree of the volume's snapshots and its writable head) and the related snapshot state
+    /// that the volume's holder needs.
     pub fn views(&self) -> VolumeViews {
         VolumeViews {
             table: self.history.table.clone(),
@@ -264,20 +284,22 @@ impl Volume {
         }
     }
 
-    /// Records that blocks have changed without getting a newer version, in the current generation or in one that a
-    /// metadata recovery did not see.
+    /// Records that the contents of blocks have changed without the blocks getting a newer write version, as when a
+    /// clone is flattened. The change is attributed to the current generation, or to the highest one that a metadata
+    /// recovery may have missed if that is later.
     pub(in crate::state) fn note_rewritten(&mut self) {
         let unseen = Generation::new(self.generation_floor).unwrap_or(Generation::MAX);
         self.history.rewritten = self.generation.max(unseen);
     }
 
-    /// Returns the largest size in bytes that the volume has ever had. No view has data beyond this offset.
+    /// Returns the largest size in bytes that the volume has ever had. Neither the volume nor any of its snapshots has
+    /// data beyond this offset.
     pub fn extent_bytes(&self) -> u64 {
         self.size_bytes.max(self.history.largest_bytes)
     }
 
-    /// Returns whether the volume has no holder and its replicas are equal. Only then can the metadata service cut a
-    /// snapshot without a holder.
+    /// Returns whether the volume has no holder and all its in-sync replicas are known to have identical contents. Only
+    /// then can the metadata service take a snapshot without a holder's help.
     pub fn is_at_rest(&self) -> bool {
         self.holder.is_none() && self.replicas_equal
     }
@@ -289,7 +311,8 @@ impl Volume {
         open.is_some() || snapshot.changes != Some(count) || self.size_bytes != snapshot.size_bytes
     }
 
-    /// Returns the snapshot at `layer`, unless it is hidden or only a bookmark.
+    /// Returns the live snapshot with the layer number `layer`. Deleted snapshots that remain as hidden records or
+    /// bookmarks do not count.
     ///
     /// # Errors
     /// `snapshot-not-found`.

@@ -16,7 +16,7 @@ use crate::state::{Outcome, Refusal};
 record! {
     /// Command that makes a snapshot public (readable by all tenants) or private again.
     pub struct PublishSnapshot {
-        /// The snapshot to change, as (volume id, layer).
+        /// The snapshot to change, as (volume id, layer number of the snapshot).
         pub snapshot: (VolumeId, Layer),
         /// `true` to make the snapshot public, `false` to make it private.
         pub public: bool,
@@ -24,8 +24,8 @@ record! {
 }
 
 impl Volume {
-    /// Iterates over the layers of the volume's public snapshots. A volume in the trash has none, unless it is retained
-    /// for its snapshots.
+    /// Iterates over the layer numbers of the volume's public snapshots. A volume in the trash has none, unless it was
+    /// deleted with the option that keeps its snapshots usable.
     pub(crate) fn public_layers(&self) -> impl Iterator<Item = Layer> {
         let snapshots = self.history.snapshots.iter();
         snapshots
@@ -39,7 +39,8 @@ impl Volume {
 }
 
 impl State {
-    /// Returns whether other tenants may read and clone the snapshot: it and all of its origins must be public.
+    /// Returns whether other tenants may read and clone the snapshot `layer` of volume `id`. The snapshot must be
+    /// public and, if the volume is a clone, so must every snapshot that it descends from.
     pub(crate) fn is_public(&self, id: VolumeId, layer: Layer) -> bool {
         let volume = self.volumes.get(&id);
         volume.is_some_and(|it| it.public_layers().any(|public| public == layer) && self.is_origin_public(it))

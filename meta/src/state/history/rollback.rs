@@ -1,5 +1,5 @@
-//! Rolls volumes back to snapshots. The current head is closed like a snapshot, and a new head starts as a child of the
-//! target snapshot.
+//! Rolls volumes back to snapshots. The volume's current writable state (its head) is closed like a snapshot, and a new
+//! head starts as a child of the target snapshot.
 
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, Version, VolumeId};
@@ -21,18 +21,19 @@ record! {
     pub struct RollbackTarget {
         /// The volume to roll back.
         pub volume: VolumeId,
-        /// Layer of the snapshot to roll back to.
+        /// Layer number that identifies the snapshot to roll back to.
         pub snapshot: Layer,
         /// The volume's latest generation as the caller read it. The rollback is refused if a guest has attached since.
         pub generation: Generation,
-        /// The volume's head layer as the caller read it. The rollback is refused if another rollback has happened
-        /// since.
+        /// Layer number of the volume's writable head as the caller read it. Each rollback opens a head with a higher
+        /// number, so this lets the command be refused if another rollback has happened since.
         pub head: Layer,
     }
 }
 
 record! {
-    /// Command that atomically rolls back one or more volumes. Each must be at rest: no holder, and equal replicas.
+    /// Command that atomically rolls back one or more volumes to snapshots. Each volume must have no holder, and its
+    /// in-sync replicas must be known to have identical contents.
     pub struct RollBack {
         /// Request id, used to recognise retries.
         pub id: RequestId,
@@ -59,11 +60,12 @@ record! {
     pub struct LastRollback {
         /// Id of the rollback request.
         pub request: RequestId,
-        /// Layer of the snapshot that the volume was rolled back to.
+        /// Layer number that identifies the snapshot that the volume was rolled back to.
         pub snapshot: Layer,
-        /// Layer of the old head, which the rollback closed.
+        /// Layer number of the writable head before the rollback, which holds the most recent writes that the rollback
+        /// undid.
         pub undone: Layer,
-        /// Layer of the new head, which the rollback opened.
+        /// Layer number of the writable head that the rollback opened for new writes.
         pub head: Layer,
         /// The volume's latest generation at the time of the rollback.
         pub generation: Generation,
@@ -82,7 +84,8 @@ impl State {
         })
     }
 
-    /// Checks all preconditions of a rollback, except that the volumes are at rest (no holder, equal replicas).
+    /// Checks all preconditions of a rollback except one, which is checked when it is applied: that each volume has no
+    /// holder and identical in-sync replicas.
     pub(crate) fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
         check_distinct(command.targets.iter().map(|target| target.volume))?;
         for target in &command.targets {
@@ -185,13 +188,14 @@ impl State {
 }
 
 impl Volume {
-    /// Returns whether a client other than a repair worker holds the volume.
+    /// Returns whether the volume is held by an ordinary client, as opposed to a repair worker (a storage node that
+    /// attaches it only to repair it).
     pub(crate) fn is_held_for_guest(&self) -> bool {
         self.holder.as_ref().is_some_and(|holder| !holder.repair_worker)
     }
 
-    /// Returns whether the volume's holder serves only guests that an eviction or a forced rollback has taken the
-    /// volume from.
+    /// Returns whether the volume is still attached by the holder of an evicted guest: an eviction or forced rollback
+    /// has taken the volume from the guest, and no guest has been granted it since.
     pub(crate) fn is_evicted(&self) -> bool {
         self.is_held_for_guest() && self.history.evicted == Some(self.guests.turn)
     }

@@ -1,4 +1,6 @@
-//! Takes snapshots: allocates a layer number for each attempt, and commits the snapshots (rules V10, V11 and V17).
+//! Takes snapshots in two steps. First allocates a number for the layer that will hold the writes after the snapshot,
+//! which also identifies the attempt. Then commits the snapshot, once the holder has switched to that layer (rules V10,
+//! V11 and V17).
 
 use std::collections::BTreeMap;
 
@@ -20,23 +22,24 @@ use crate::state::volumes::check_size;
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Command that starts a snapshot attempt by allocating the next layer number of each volume. This invalidates all
+    /// Command that starts an attempt to take a snapshot, by allocating for each volume the number of the layer that
+    /// will hold its writes after the snapshot. Only the latest number can be committed, so this invalidates all
     /// earlier attempts.
     pub struct NumberLayers {
-        /// The volumes, each with the generation of the holder that receives the layer number.
+        /// The volumes to snapshot, each with the generation of its current holder, which will carry out the attempt.
         pub volumes: Vec<(VolumeId, Generation)>,
     }
 }
 
 record! {
-    /// Command that settles a snapshot attempt: afterwards the attempt is either already committed, or never will be
-    /// (rule V17).
+    /// Command with which a holder ends an attempt to take a snapshot whose outcome it does not know. Afterwards the
+    /// snapshot is either already committed, or never will be (rule V17).
     pub struct EndAttempt {
         /// The volume that the snapshot attempt was for.
         pub volume: VolumeRef,
         /// Generation of the requesting holder's attachment.
         pub generation: Generation,
-        /// Layer number that was allocated for the attempt.
+        /// Layer number that was allocated for the snapshot attempt, and that identifies it.
         pub number: Layer,
     }
 }
@@ -65,14 +68,15 @@ record! {
 }
 
 record! {
-    /// The point at which a volume's writable head was closed for a snapshot or rollback.
+    /// The point in a volume's sequence of writes at which a snapshot or rollback closed its writable state (the head)
+    /// and opened a new one.
     #[derive(Copy)]
     pub struct ClosedHead {
-        /// Layer number of the new head.
+        /// Number of the new layer, which holds the writes after the snapshot or rollback.
         pub number: Layer,
-        /// Write version at which the old head was closed.
+        /// The last write version that belongs to the closed state. Later writes go to the new layer.
         pub cut: Version,
-        /// Size of the volume in bytes when the head was closed.
+        /// Size of the volume in bytes at the moment of the snapshot or rollback.
         pub size_bytes: u64,
     }
 }
@@ -86,9 +90,11 @@ record! {
         pub name: String,
         /// The volume's latest generation when the snapshot attempt began.
         pub generation: Generation,
-        /// The volume's head layer when the snapshot attempt began.
+        /// Layer number of the volume's writable head when the snapshot attempt began. A different number at commit
+        /// time shows that another snapshot or a rollback came in between.
         pub head: Layer,
-        /// The holder's report of where it closed the head. `None` for a volume at rest, which has no holder.
+        /// The holder's report of the point in its sequence of writes at which it took the snapshot. `None` if the
+        /// volume has no holder, in which case the snapshot includes all writes so far.
         pub closed: Option<ClosedHead>,
     }
 }
@@ -106,7 +112,7 @@ record! {
 record! {
     /// Command that records that devices have frozen snapshots, and so accept no new content for them (rule T2).
     pub struct ConfirmSnapshots {
-        /// For each volume, the write version up to which its snapshots are confirmed.
+        /// For each volume, a write version: all snapshots that end at or before this version are confirmed.
         pub cuts: Vec<(VolumeId, Version)>,
     }
 }
@@ -166,8 +172,8 @@ impl State {
         !names.is_empty() && names.iter().all(exists)
     }
 
-    /// Checks all preconditions of a snapshot request that do not depend on holders, so that no holder closes its head
-    /// for a request that will fail.
+    /// Checks all preconditions of a snapshot request that do not depend on the volumes' holders, so that no holder is
+    /// asked to prepare a snapshot for a request that will fail.
     pub(crate) fn check_snapshots(
         &self,
         names: &[(VolumeId, String)],
@@ -325,9 +331,9 @@ impl Volume {
         Err(Refusal::new(Code::TooMany, message))
     }
 
-    /// Closes the head of a volume without a holder, with a cut after all writes of its last generation.
+    /// Returns the point at which to snapshot a volume that has no holder: after all writes of its last generation.
     ///
-    /// The replicas must be equal, because otherwise:
+    /// All in-sync replicas must be known to have identical contents, because otherwise:
     ///
     /// 1. Write w reaches only replica a, and its holder dies.
     /// 2. The snapshot is committed, and a reader finds w on a.

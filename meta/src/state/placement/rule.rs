@@ -91,13 +91,15 @@ impl fmt::Display for Obstacles {
     }
 }
 
-/// The requirements that a volume places on its devices: spread, storage medium and node labels.
+/// The requirements that a volume places on its devices: the failure domain level that must separate replicas, the
+/// storage medium, and node labels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct PlacementRule<'a> {
     pub(crate) spread: Spread,
     /// Required storage medium; `None` allows any.
     pub(crate) medium: Option<Medium>,
-    /// Whether a profile specifies the medium. If not, a device whose medium is still unknown is accepted too.
+    /// Whether the volume's placement profile explicitly requires the storage medium. If not, a device whose medium is
+    /// still unknown is accepted too.
     is_strict: bool,
     labels: &'a BTreeMap<String, String>,
 }
@@ -108,8 +110,9 @@ impl<'a> PlacementRule<'a> {
         PlacementRule::on(state, &state.volumes[&id], state.medium_of(id))
     }
 
-    /// Returns the placement rule of `volume`, using `medium` unless its profile specifies one. Falls back to the
-    /// volume's own spread if it has no profile, or a metadata recovery has lost it.
+    /// Returns the placement requirements of `volume`, taken from its placement profile (a named set of such settings).
+    /// `medium` applies unless the profile specifies one. If the volume has no profile, or a metadata recovery has lost
+    /// it, uses the failure domain level in the volume's own record.
     pub(super) fn on(state: &'a State, volume: &Volume, medium: Option<Medium>) -> PlacementRule<'a> {
         match state.settings.profiles.get(&volume.profile) {
             Some(profile) => PlacementRule::of_profile(profile, medium),
@@ -145,7 +148,8 @@ impl<'a> PlacementRule<'a> {
         Ok(node)
     }
 
-    /// Checks that the device may get a new replica, provided that it is up and has free space. Returns its location.
+    /// Checks that the device is eligible for a new replica: it is usable, matches this rule, is not draining, and has
+    /// a non-zero placement weight. Does not check that it is up or has free space. Returns its location.
     pub(crate) fn admit<'s>(&self, state: &'s State, id: &DeviceId, device: &Device) -> Result<Site<'s>, Obstacle> {
         Obstacle::Unusable.when(!device.is_in_use() || device.lost_writes)?;
         let node = self.fit(state, device)?;

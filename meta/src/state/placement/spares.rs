@@ -14,12 +14,13 @@ pub(crate) struct SpareSelector<'a> {
     state: &'a State,
     is_down: Box<dyn Fn(&DeviceId) -> bool + 'a>,
     reported_bytes: Box<dyn Fn(GroupId) -> Option<u64> + 'a>,
-    /// Bytes headed for each device. The device's `used_bytes` may not include any of them yet.
+    /// Bytes of the replicas that each device is receiving or has just been assigned. The device's reported
+    /// `used_bytes` may not include any of them yet.
     incoming: BTreeMap<DeviceId, IncomingBytes>,
-    /// Cache of failed searches: for each (rule, excluded failure domains, fill limit), the smallest replica size for
-    /// which no device had space.
+    /// Cache of failed searches for a spare device: for each (placement requirements, excluded failure domains, maximum
+    /// fill percentage), the smallest replica size in bytes for which no device had space.
     failed_searches: BTreeMap<(PlacementRule<'a>, Vec<Site<'a>>, u64), u64>,
-    /// Number of searches so far. Used to start each search at a different device.
+    /// Number of searches for a spare device so far. Used to start each search at a different device.
     searches: u64,
 }
 
@@ -42,7 +43,8 @@ pub(crate) struct Vacancy<'a> {
     sites: Vec<Site<'a>>,
     /// All devices that the group currently lists, in any role.
     listed: Vec<DeviceId>,
-    /// The devices whose failure domains the spare must avoid.
+    /// The group's other devices, including out-of-sync ones that may return. The replacement device must not share a
+    /// failure domain with any of them.
     others: Vec<DeviceId>,
     /// The failure domains of the devices in `others`, sorted.
     taken: Vec<Site<'a>>,
@@ -50,14 +52,16 @@ pub(crate) struct Vacancy<'a> {
     promised_bytes: u64,
     /// Upper bound on the replica's current size in bytes.
     pub(crate) bytes: u64,
-    /// The part of `bytes` that counts against a device when it is added to other just-assigned replicas.
+    /// Bytes that this replica adds to the space reserved on the chosen device. Less than `bytes` if it is one of
+    /// several replicas whose total size is known to be below the sum of their upper bounds.
     share_bytes: u64,
     /// Fill level, in percent of capacity, that the spare must stay below after taking the replica.
     level: u64,
-    /// If set, the spare must be no closer to the remaining members than this location is.
+    /// If set, the location of the device being replaced. The replacement must not share a room, rack or host with more
+    /// of the remaining members than that device did.
     no_closer_than: Option<Site<'a>>,
-    /// Whether to accept a device that normally gets no replicas, for example because of a drain, its weight or the
-    /// profile.
+    /// Whether to accept a device that normally gets no new replicas, for example because it is draining, has placement
+    /// weight 0, or does not match the volume's placement profile.
     overrules_operator: bool,
     /// If set, the spare must be able to guarantee the minimum IOPS (floor) of this volume.
     floor_of: Option<VolumeId>,
@@ -106,7 +110,8 @@ impl<'a> SpareSelector<'a> {
         vacancy
     }
 
-    /// Checks whether device `id` can fill `vacancy`. This function alone defines which devices are eligible.
+    /// Checks whether device `id` can fill `vacancy`, that is, replace the member that is leaving a group. This
+    /// function alone defines which devices are eligible.
     pub(crate) fn check_eligible(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
         self.check_device_fit(vacancy, id, &self.state.devices[id])
@@ -143,8 +148,8 @@ impl<'a> SpareSelector<'a> {
         Obstacle::NoRoom.when(percent(after, device.capacity_bytes) >= vacancy.level)
     }
 
-    /// Counts the obstacles that keep devices from filling `vacancy`, and returns one example device per obstacle.
-    /// Scans all devices.
+    /// Explains why a group member cannot be replaced: counts the devices that are ineligible for `vacancy` by reason,
+    /// and returns one example device per reason. Scans all devices.
     pub(crate) fn obstacles(
         &self,
         vacancy: &Vacancy<'a>,
@@ -162,9 +167,9 @@ impl<'a> SpareSelector<'a> {
         (obstacles, examples)
     }
 
-    /// Chooses the best device for `vacancy` among those that `may` allows, and reserves the space on it. In order of
-    /// priority, it prefers a device that adds no replica set if it already has many, is far from the other members, is
-    /// not nearly full, and has the least of its capacity promised.
+    /// Chooses the best replacement device for `vacancy` among those that `may` allows, and reserves the space on it.
+    /// In order of priority, it prefers a device that does not exceed its limit of distinct replica sets (copysets), is
+    /// far from the other members, is not nearly full, and has the least of its capacity committed to replicas.
     ///
     /// A failed search is cached for groups in the same failure domains. So `may` must not allow a device that it
     /// refused in an earlier call.
@@ -173,8 +178,8 @@ impl<'a> SpareSelector<'a> {
         self.reserve_best(vacancy, found)
     }
 
-    /// Like [`choose`](Self::choose), but bypasses the cache of failed searches, so it accepts any `may` and any
-    /// vacancy.
+    /// Chooses a replacement device like [`choose`](Self::choose), but bypasses the cache of failed searches. So the
+    /// filter `may` and the requirements of `vacancy` are free to differ between calls.
     pub(crate) fn choose_uncached(
         &mut self,
         vacancy: &Vacancy<'a>,
@@ -199,14 +204,16 @@ impl<'a> SpareSelector<'a> {
         incoming.promised_bytes += u128::from(vacancy.promised_bytes);
     }
 
-    /// Returns whether an existing group already uses the replica set that `spare` would complete.
+    /// Returns whether some existing group already uses exactly the set of devices formed by `spare` and the remaining
+    /// members of `vacancy`.
     pub(crate) fn is_known_set(&self, vacancy: &Vacancy<'a>, spare: &DeviceId) -> bool {
         let mut set = [&vacancy.members[..], &[*spare]].concat();
         set.sort_unstable();
         self.state.device_entry(spare).copysets.contains_key(&set)
     }
 
-    /// Like `search`, but caches failures. After the loss of a rack, this avoids scanning all devices for every group.
+    /// Searches for devices that fit `vacancy` like `search`, but caches failed searches. After the loss of a rack,
+    /// this avoids scanning all devices for every group.
     fn search_once(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         let key = (vacancy.rule, vacancy.taken.clone(), vacancy.level);
         if self
@@ -223,8 +230,8 @@ impl<'a> SpareSelector<'a> {
         found
     }
 
-    /// Returns a sample of the devices that fit `vacancy`. Members of the group are not filtered out, so an empty
-    /// result also holds for other groups.
+    /// Returns a sample of the devices that meet the requirements of `vacancy`. Devices that are already in the group
+    /// are not filtered out, so that an empty result can be cached for other groups with the same requirements.
     fn search(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         self.searches += 1;
         let state = self.state;
@@ -268,11 +275,12 @@ impl<'a> Vacancy<'a> {
         self
     }
 
-    /// Builds the vacancy that `lost` leaves in group `id`; `without` is the group minus `lost`.
+    /// Builds the requirements for a device to replace the member `lost` of group `id`; `without` is the group minus
+    /// `lost`.
     ///
-    /// The failure domain of `lost` is not excluded if that device cannot be a member alongside the spare, so a new
-    /// disk may sit where the dead one was. An in-sync member leaves in the same change that admits the spare, and a
-    /// volume with two replicas never has a third.
+    /// The replacement may share a failure domain with `lost` if the two can never be members at the same time, so a
+    /// new disk may sit where the dead one was. That holds if `lost` is in sync, because it then leaves in the same
+    /// change that admits its replacement, or if the volume has at most two replicas, because it never has a third.
     fn between(state: &'a State, id: GroupId, without: &Group, lost: DeviceId) -> Vacancy<'a> {
         let volume = &state.volumes[&id.volume];
         let now = &state.groups[&id];
@@ -305,8 +313,9 @@ impl<'a> Vacancy<'a> {
         }
     }
 
-    /// Treats this replica as one of several whose individual sizes are unknown, but which total at most `rest` bytes.
-    /// Subtracts its share from `rest`. So all of them may fit, and one may still have to wait for another.
+    /// Marks this replica as one of several whose individual sizes are unknown, but which total at most `rest` bytes.
+    /// Limits the space reserved for it to `rest`, and subtracts that amount from `rest`. The replicas together then
+    /// reserve no more than their total, although each still needs a device with space for its own upper bound.
     pub(crate) fn within(mut self, rest: &mut u64) -> Vacancy<'a> {
         self.share_bytes = self.bytes.min(*rest);
         *rest -= self.share_bytes;
@@ -319,7 +328,8 @@ impl<'a> Vacancy<'a> {
         self
     }
 
-    /// Requires the spare to be at least as far from the other members as `site` is.
+    /// Requires the replacement device to be at least as far from the group's other members, in terms of shared rooms,
+    /// racks and hosts, as `site` is.
     pub(crate) fn no_closer_than(mut self, site: Option<Site<'a>>) -> Vacancy<'a> {
         self.no_closer_than = site;
         self
@@ -331,14 +341,16 @@ impl<'a> Vacancy<'a> {
         self
     }
 
-    /// Relaxes the requirements for a returning device that already has the replica, and may have its last good blocks.
-    /// Drains, weights and profiles are ignored.
+    /// Relaxes the requirements for a returning device that already has an old replica of the group, which may contain
+    /// the last readable copies of some blocks. Such a device is accepted even if it is draining, has placement weight
+    /// 0, or does not match the volume's placement profile.
     pub(crate) fn for_late_replica(mut self) -> Vacancy<'a> {
         (self.overrules_operator, self.level, self.bytes, self.share_bytes) = (true, FULL_PERCENT, 0, 0);
         self
     }
 
-    /// Returns whether the group does not use the disk `spare`, not even in an earlier incarnation that still counts.
+    /// Returns whether the disk `spare` is new to the group: the group does not list it, and none of the group's other
+    /// devices is the same disk before it was reformatted.
     fn is_new(&self, spare: &DeviceId) -> bool {
         !self.listed.contains(spare) && self.others.iter().all(|other| other.uuid != spare.uuid)
     }

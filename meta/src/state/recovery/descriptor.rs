@@ -16,19 +16,20 @@ use crate::state::tenants::check_volume_name;
 use crate::state::volumes::{check_copies, check_size};
 
 record! {
-    /// The subset of a volume's guest state that is stored in its descriptor.
+    /// The part of a volume's guest record that is stored in its descriptor: the summary of the volume that devices
+    /// keep for recovering lost metadata.
     pub struct DescriptorGuests {
         /// Whether all guests of one export may write. See [`Guests::shared`].
         pub shared: bool,
         /// Name of the guest that has the volume, if any.
         pub name: Option<GuestName>,
-        /// Id of the export that serves the guest. Without it, a second guest that only reads on that export would take
-        /// the volume (D5).
+        /// Id of the export that serves the guest. A second guest on the same export may read alongside the first. If
+        /// this id were lost in a metadata recovery, such a reader would take the volume over instead (D5).
         pub export: ExportId,
         /// Process id of the guest on the export's host, if known.
         pub process: Option<u32>,
-        /// Family (one run of a VM across its migrations) of the guest. Without it, the VM could not be migrated after
-        /// a recovery (D8).
+        /// Family of the guest: an id that a running VM keeps across its live migrations. Needed to recognise the VM's
+        /// migration target after a metadata recovery (D8).
         pub family: Option<Family>,
         /// Names of the guests that have lost the volume.
         pub lost: Vec<GuestName>,
@@ -60,7 +61,8 @@ impl Guests {
 }
 
 impl State {
-    /// Returns the descriptor of volume `id`, signed with `root`; `None` if the volume is not in service.
+    /// Returns the descriptor of volume `id` (the summary of its record that devices store for metadata recovery),
+    /// signed with `root`. `None` if the volume is not in service.
     pub fn descriptor(&self, id: VolumeId, root: &SecretKey) -> Option<Descriptor> {
         Some(
             self.volumes
@@ -71,7 +73,8 @@ impl State {
 }
 
 impl Volume {
-    /// Builds the volume's signed descriptor: its record without the attachment state, notes and snapshots.
+    /// Builds the volume's signed descriptor, which devices store for metadata recovery: its record without the
+    /// attachment state, labels, description, schedules and snapshots.
     pub fn descriptor(
         &self,
         id: VolumeId,
@@ -119,14 +122,15 @@ impl Volume {
         is_sound.then_some(volume)
     }
 
-    /// Raises the descriptor's revision after a change. The current or next holder delivers the new descriptor to the
-    /// devices.
+    /// Raises the revision of the volume's descriptor (the summary of its record that devices store) after a change.
+    /// The current or next holder delivers the new descriptor to the devices.
     pub(crate) fn revise(&mut self) {
         self.revision = Revision(self.revision.0.saturating_add(1));
     }
 
-    /// Raises the descriptor's revision after an urgent change, such as of name, size or key. If no holder delivers the
-    /// descriptor to the devices, a repair worker does.
+    /// Raises the revision of the volume's descriptor (the summary of its record that devices store) after an urgent
+    /// change, such as of name, size or key. Also clears `replicas_equal`, so that a repair worker attaches the volume
+    /// and delivers the descriptor if no client does.
     pub(crate) fn revise_urgently(&mut self) {
         self.revise();
         self.revision_needed = self.revision;

@@ -20,17 +20,20 @@ record! {
     pub struct DiscoveredVolume {
         /// The newest known record of the volume (M6). Its `generation` and `holder` fields are ignored.
         pub record: Option<Volume>,
-        /// The cluster incarnation that produced `record`.
+        /// Incarnation of the cluster's metadata (it increases with each recovery) in which `record` was written. Used
+        /// with the revision to pick the newest record.
         pub described_by: ClusterIncarnation,
-        /// Highest descriptor revision seen in any report.
+        /// Highest revision of the volume's descriptor (the summary of its record that devices store) in any report to
+        /// the recovery.
         pub revision: Revision,
         /// Devices that have reported the volume, and so have served it at some time.
         pub sealed_on: BTreeSet<DeviceId>,
-        /// Highest generation seen in any report (M4).
+        /// Highest attachment generation of the volume in any device's or holder's report to the recovery. Future
+        /// generations must exceed it (M4).
         pub generation: Generation,
         /// The client that has reported holding the volume under the highest known generation, if any.
         pub holder: Option<Holder>,
-        /// The volume's recovered view table and snapshots.
+        /// The volume's snapshot tree and snapshot records, as far as the recovery has found them.
         pub history: DiscoveredHistory,
         /// The groups for which a configuration is known, by index.
         pub groups: BTreeMap<GroupIndex, DiscoveredGroup>,
@@ -43,7 +46,7 @@ record! {
     pub struct DiscoveredGroup {
         /// The newest known configuration of the group (M5).
         pub config: GroupConfig,
-        /// Highest epoch seen in any report.
+        /// Highest epoch of the group in any device's or holder's report to the recovery.
         pub epoch: Epoch,
         /// The devices that have reported a replica of the group, each with the last configuration that it knows.
         pub copies: BTreeMap<DeviceId, ReportedConfig>,
@@ -55,7 +58,7 @@ record! {
     pub struct ReportedConfig {
         /// Epoch of the replica's last configuration.
         pub epoch: Epoch,
-        /// The cluster incarnation that committed the configuration.
+        /// Incarnation of the cluster's metadata (it increases with each recovery) that committed the configuration.
         pub incarnation: ClusterIncarnation,
     }
 }
@@ -79,7 +82,9 @@ impl ReportedConfig {
         }
     }
 
-    /// Returns whether this replica may have writes that a recovered group with `origin` lacks (M5).
+    /// Returns whether the replica that reported this configuration may have writes that the recovered group lacks
+    /// (M5). `origin` describes how the group was recovered. That is so if the replica missed the recovery, and either
+    /// has a higher epoch than the recovery found, or the recovery accepted data loss.
     pub(super) fn may_be_newer_than(&self, origin: &Provenance) -> bool {
         let missed_recovery = origin.is_recovered() && self.incarnation < origin.incarnation;
         missed_recovery && (self.epoch > origin.found || origin.loss_accepted)
@@ -170,7 +175,8 @@ impl DiscoveredVolume {
         indexes(volume).map(config).collect()
     }
 
-    /// Returns the configuration of group `index` if enough of its members have reported a replica (M7).
+    /// Returns the newest known configuration of group `index` if enough of its members have reported a replica to the
+    /// recovery that they must have every acknowledged write between them (M7).
     fn complete_config(
         &self,
         volume: &Volume,
@@ -220,8 +226,8 @@ impl DiscoveredVolume {
 }
 
 impl DiscoveredGroup {
-    /// Returns the devices with the newest reported replicas or, if there are none, the in-sync members that have
-    /// reported.
+    /// Chooses the in-sync set for a group that is recovered with possible data loss: the devices with the newest
+    /// reported replicas or, if there are none, the former in-sync members that have reported without a replica.
     ///
     /// Replicas that were in sync are never mixed with others. Otherwise:
     ///

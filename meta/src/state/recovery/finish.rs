@@ -30,7 +30,7 @@ record! {
 record! {
     /// Command that puts into service a volume that had too few replicas when the metadata recovery finished.
     pub struct AdoptVolume {
-        /// The found volume to put into service.
+        /// The volume to put into service, which the recovery has found on devices.
         pub volume: VolumeId,
         /// Devices that the operator declares lost, so that the command does not wait for them. They must be powered
         /// off.
@@ -41,8 +41,9 @@ record! {
 }
 
 record! {
-    /// Command that deletes a volume which a recovery found but did not put into service. For a served volume, it
-    /// instead discards the replicas that may be newer.
+    /// Command that deletes a volume which a metadata recovery found but did not put into service. If the volume is in
+    /// service, the command instead discards the replicas that were reported too late, and were kept because they may
+    /// be newer than the served data.
     pub struct DiscardFound {
         /// The volume whose replicas are discarded.
         pub volume: VolumeId,
@@ -50,8 +51,8 @@ record! {
 }
 
 impl State {
-    /// Returns the devices that must report, or be declared lost, before the recovery can finish or some volume can be
-    /// adopted (M8).
+    /// Returns the devices that must report their replicas, or be declared lost by the operator, before the metadata
+    /// recovery can finish or a remaining volume can be put back into service (M8).
     pub fn missing_devices(&self) -> BTreeSet<DeviceId> {
         let registered = self.devices.keys().copied().filter(|_| self.is_recovering());
         self.missing_of(
@@ -186,7 +187,8 @@ impl State {
         }
     }
 
-    /// Computes the group configurations with which the found volume `id` would be put back into service.
+    /// Computes the group configurations with which volume `id`, found by a metadata recovery, would be put back into
+    /// service.
     fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
         let found = self.discovered().get(&id).ok_or_else(|| not_listed(id))?;
         let known = found
@@ -209,8 +211,9 @@ impl State {
         })
     }
 
-    /// Builds a group's first configuration in the new incarnation from `old`, with a raised epoch (M5). Returns `None`
-    /// if it would have fewer members than the volume has replicas.
+    /// Builds a group's first configuration after a metadata recovery from `old`, the newest one found. Raises the
+    /// epoch by `RECOVERY_STEP`, to exceed any that the recovery may have missed (M5). Returns `None` if the group
+    /// would have fewer members than the volume's replica count.
     fn with_raised_epoch(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
         let sorted = |list: &[DeviceId]| Vec::from_iter(BTreeSet::from_iter(list.iter().copied()));
         let in_sync = sorted(&old.in_sync);
@@ -258,8 +261,8 @@ impl State {
         (group.in_sync.len() + group.joining.len() + group.stale.len() >= volume.replicas.into()).then_some(group)
     }
 
-    /// Returns the found volume that got `name` most recently. Others with that name were deleted or renamed after the
-    /// backup.
+    /// Returns which of the volumes found by a metadata recovery keeps the name `name`: the one that got it most
+    /// recently. Any others with that name must have been deleted or renamed since their record was saved.
     fn owner_of_name(&self, name: &str) -> Option<VolumeId> {
         let ids = self.lookup().discovered_by_name.of(name);
         let records = ids.filter_map(|id| Some((self.discovered().get(id)?.record.as_ref()?, *id)));
@@ -267,7 +270,8 @@ impl State {
         live.max_by_key(|(volume, _)| volume.named).map(|(_, id)| id)
     }
 
-    /// Returns `name` if it is free for volume `id`, and otherwise `NAME-ID` (M6).
+    /// Returns the name under which the recovered volume `id` goes back into service: `name` if no other volume has a
+    /// better claim to it, and otherwise `NAME-ID` (M6).
     fn free_name(&self, id: VolumeId, name: &str) -> String {
         let suffixes = [String::new(), format!("-{id}")]
             .into_iter()

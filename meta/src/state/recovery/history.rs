@@ -1,5 +1,6 @@
-//! Restores snapshots and clones in a metadata recovery. View tables come from the devices, clone origins from the
-//! descriptors, and snapshot names from a backup.
+//! Restores snapshots and clones in a metadata recovery. Each volume's view table (the tree of its snapshots) comes
+//! from the devices, a clone's link to its source snapshot from the volume descriptor, and snapshot names from a
+//! metadata backup.
 
 use std::collections::BTreeMap;
 
@@ -18,20 +19,25 @@ record! {
     /// Everything that a metadata recovery has learned about the snapshots of a volume that is not back in service.
     #[derive(Default)]
     pub struct DiscoveredHistory {
-        /// The newest known view table. It may contain a view that was never committed.
+        /// The newest view table (tree of the volume's snapshots) known to the recovery. It may contain a snapshot that
+        /// was attempted but never committed.
         pub table: ViewTable,
-        /// The generation under which `table` was valid.
+        /// Generation of the attachment under which the snapshot tree in `table` was valid. Used to pick the newest of
+        /// the reported tables.
         pub generation: Generation,
-        /// Highest layer number seen in any report.
+        /// Highest layer number in any report to the recovery. Each snapshot attempt takes a new layer number, and none
+        /// may be allocated twice.
         pub last_number: Layer,
-        /// The snapshot and bookmark records from the metadata backup, by layer.
+        /// The records of snapshots and bookmarks (markers of deleted snapshots) from the metadata backup, keyed by
+        /// layer number.
         pub snapshots: BTreeMap<Layer, Snapshot>,
     }
 }
 
 impl DiscoveredHistory {
-    /// Moves the view table and the snapshots out of `volume`. A newer descriptor, which contains neither, may later
-    /// replace that record.
+    /// Moves the snapshot tree and the snapshot records out of `volume` at the start of a metadata recovery. They are
+    /// kept separately because the volume's record may be replaced by a newer one from a device, which contains
+    /// neither.
     pub(super) fn take(volume: &mut Volume) -> DiscoveredHistory {
         DiscoveredHistory {
             table: std::mem::take(&mut volume.history.table),
@@ -51,7 +57,8 @@ impl DiscoveredHistory {
 }
 
 impl History {
-    /// Returns the subset of the history that is stored in a volume descriptor.
+    /// Returns the part of the snapshot history that is stored in the volume's descriptor, the summary that devices
+    /// keep for metadata recovery.
     pub(super) fn for_descriptor(&self) -> History {
         History {
             last_number: self.last_number,
@@ -64,8 +71,8 @@ impl History {
 }
 
 impl State {
-    /// Restores the view table and snapshots of `volume` from `discovered`. The caller must then call
-    /// [`link_clones`](Self::link_clones).
+    /// Restores the snapshot tree and the snapshot records of `volume` from `found`, the information that a metadata
+    /// recovery has collected. The caller must then call [`link_clones`](Self::link_clones).
     pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: DiscoveredHistory) {
         let table = self.committed(id, &found.table);
         // The descriptor and the table may be from different sides of a rollback. Using the larger size loses no data.
@@ -111,8 +118,8 @@ impl State {
         }
     }
 
-    /// Returns `table` without its uncommitted view, if it has one. The view is kept if it has a clone, which proves
-    /// that it was committed after all.
+    /// Returns the snapshot tree `table` without its snapshot that was attempted but is not known to be committed, if
+    /// it has one. That snapshot is kept if a clone of it exists, which proves that it was committed after all.
     fn committed(&self, id: VolumeId, table: &ViewTable) -> ViewTable {
         let is_cloned = |view: &&View| {
             self.origins_in(id)
@@ -126,8 +133,8 @@ impl State {
             .unwrap_or(before)
     }
 
-    /// Adopts the view table of a holder that reports after the recovery has finished, if it is newer than the one
-    /// found on the devices.
+    /// Adopts the snapshot tree `table` from a holder that reports after the metadata recovery has finished, if it is
+    /// newer than the one that the recovery found on the devices.
     pub(super) fn note_late_table(&mut self, time_ms: u64, id: VolumeId, table: &ViewTable) {
         let mut volume = self.volumes[&id].clone();
         if table.revision() > volume.history.found_revision {
@@ -141,7 +148,8 @@ impl State {
         }
     }
 
-    /// Iterates over the origins of all clones of volume `id`, each with the clone's id if that clone is in service.
+    /// Iterates over the clones of the snapshots of volume `id`, as (clone's volume id, the snapshot that it was cloned
+    /// from). The id is `None` for a clone that a metadata recovery has found but not put back into service.
     fn origins_in(&self, id: VolumeId) -> impl Iterator<Item = (Option<VolumeId>, CloneOrigin)> {
         let ids = self
             .lookup()
@@ -155,8 +163,9 @@ impl State {
         })
     }
 
-    /// Links the served volume `id` with its origin snapshot and its clones. Both directions are needed, because
-    /// volumes return to service in any order.
+    /// Restores the links between snapshots and their clones for volume `id`, which a metadata recovery has just put
+    /// back into service: both to the snapshot that it was cloned from, and to its own clones. Both directions are
+    /// needed, because volumes return to service in any order.
     pub(super) fn link_clones(&mut self, id: VolumeId) {
         let own = self.volumes[&id].history.origin.map(|origin| (Some(id), origin));
         for (clone, origin) in Vec::from_iter(self.origins_in(id).chain(own)) {
@@ -167,7 +176,8 @@ impl State {
         }
     }
 
-    /// Checks that the found volume `id` can be discarded: fails if a served clone depends on it.
+    /// Checks that volume `id`, which a metadata recovery found but did not put into service, can be discarded. Fails
+    /// if a volume in service is a clone of one of its snapshots.
     pub(super) fn check_is_no_origin(&self, id: VolumeId) -> Result<(), Refusal> {
         let clone = self.lookup().volumes_by_origin.of(id).next();
         match clone
@@ -186,8 +196,9 @@ impl State {
     }
 }
 
-/// Returns the snapshot records from a backup that still match `table`. A hidden snapshot's record is dropped and later
-/// recreated as a normal one, because only an operator may delete it now.
+/// Returns the snapshot records from a metadata backup that still match `table`, the snapshot tree found by the
+/// recovery. The record of a deleted snapshot that was kept only for its clones is dropped, and later recreated as a
+/// normal snapshot. The recovery may have missed some of its clones, so only an operator may delete it now.
 fn surviving(mut snapshots: BTreeMap<Layer, Snapshot>, table: &ViewTable) -> BTreeMap<Layer, Snapshot> {
     snapshots.retain(|layer, snapshot| {
         // If a bookmark's view is gone, it is unknown whether another view inherited its blocks.

@@ -44,9 +44,11 @@ use crate::state::map::Map;
 use crate::state::model::{Member, State};
 use crate::state::volumes::not_found;
 
-/// Placeholder run id for a node that has not registered since the metadata recovery.
+/// Placeholder for `Node::run`, the id of a storage node's current process, while the node has not registered since the
+/// metadata recovery.
 pub const NO_RUN: [u8; 16] = [0; 16];
-/// Placeholder node id for a device that is known only from a group configuration.
+/// Placeholder node id for a device that a metadata recovery knows only from a group configuration, so that the node
+/// serving it is unknown.
 pub const NO_NODE: NodeId = NodeId(0);
 
 /// State of the most recent metadata recovery, and everything that earlier recoveries have left unresolved.
@@ -58,21 +60,26 @@ pub struct Recovery {
     pub is_active: bool,
     /// Whether the cluster key was ever lost and replaced, so that old signatures cannot be verified.
     pub has_new_root: bool,
-    /// Replaced root keys that may have signed records unknown to the old state. Devices may still report such records.
+    /// Former root keys of the cluster, which may have signed records that the restored metadata does not contain.
+    /// Devices may still report such records to the recovery, which needs these keys to verify them.
     pub former_roots: Vec<PublicKey>,
-    /// Keys readmitted during a recovery that await confirmation by the owner of the cluster key, each with its
-    /// principal's name (M9).
+    /// Credential keys that were accepted again during a recovery on the strength of their certificate alone, each with
+    /// its principal's name. Roles other than node and hypervisor stay suspended until the owner of the cluster key
+    /// confirms the key (M9).
     pub unconfirmed: Map<Fingerprint, String>,
-    /// Unix time in milliseconds of the old state that the recovery started from; 0 if there was none. See
-    /// [`RecoveryParams::source_ms`].
+    /// Unix time in milliseconds at which the old metadata that the recovery started from (a backup, or a surviving
+    /// server's state) was current; 0 if there was none. See [`RecoveryParams::source_ms`].
     pub source_ms: u64,
-    /// Distance between each volume's highest known generation and its next granted one (M4).
+    /// Amount by which each recovered volume's next generation exceeds its highest known one. The gap ensures that no
+    /// generation granted by the lost metadata is granted again (M4).
     pub generation_step: u32,
-    /// Volume ids that earlier incarnations of the cluster may have allocated (M3).
+    /// Volume ids that the lost metadata may have allocated, and of which nothing is known. They count neither as
+    /// deleted nor as free (M3).
     pub unknown: UnknownIds,
     /// Volumes that a recovery knows of, but that are not back in service.
     pub discovered: Map<VolumeId, DiscoveredVolume>,
-    /// The last attachment known to the old state, for each volume that was held for a guest (M4).
+    /// For each volume that a guest's client held: the last attachment recorded in the old metadata that the recovery
+    /// started from. Lets that client keep the volume even if it never received the response to that grant (M4).
     pub last_grants: Map<VolumeId, LastGrant>,
     /// Devices that have finished reporting their replicas to the recovery.
     pub reported: BTreeSet<DeviceId>,
@@ -80,7 +87,8 @@ pub struct Recovery {
     pub lost: BTreeSet<DeviceId>,
     /// For each served volume, the devices whose replicas may be newer than the data being served (M5).
     pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
-    /// Names of the principals that were readmitted from their certificates (M9).
+    /// Names of the principals (hosts, people and tools) that a recovery has registered again from their certificates
+    /// (M9).
     pub returned: BTreeSet<String>,
 }
 
@@ -89,7 +97,7 @@ pub struct Recovery {
 pub struct RecoveryParams {
     /// The cluster id, which a recovery does not change.
     pub cluster: ClusterId,
-    /// The new incarnation of the cluster's metadata.
+    /// The new incarnation of the cluster's metadata: a number that is higher after each recovery.
     pub incarnation: ClusterIncarnation,
     /// The metadata servers of the recovered cluster, by Raft member id.
     pub members: BTreeMap<u64, Member>,
@@ -158,8 +166,8 @@ impl State {
         Ok(())
     }
 
-    /// Collects the last attachment of each volume. A volume whose holder has not reported since an earlier recovery
-    /// keeps its existing entry.
+    /// Collects the last attachment granted to a guest's client for each volume, at the start of a metadata recovery. A
+    /// volume whose holder has not reported since an earlier recovery keeps the entry collected then.
     fn last_grants(&self) -> Map<VolumeId, LastGrant> {
         let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
         let found = self.discovered().iter().map(|(id, it)| (id, &it.holder, true));
@@ -223,8 +231,9 @@ impl State {
         self.recovery.has_begun && !self.recovery.reported.contains(device)
     }
 
-    /// Returns whether a client with `generation` may be the holder of volume `id` from before a recovery, and so must
-    /// report itself or wait.
+    /// Returns whether a client attached under `generation` may be the holder of volume `id` from before a metadata
+    /// recovery. Such a client is not treated as fenced: it must report its attachment to the recovered metadata
+    /// service, or wait.
     pub fn awaits_holder(&self, id: VolumeId, generation: Generation) -> bool {
         match self.volumes.get(&id) {
             Some(volume) => volume.unclaimed && generation >= volume.generation,
@@ -238,7 +247,8 @@ impl State {
         served.or_else(|| Some(self.discovered().get(&id)?.generation))
     }
 
-    /// Returns whether volume `id` may exist even though it is not in service (M3).
+    /// Returns whether volume `id` may exist even though it is not in service, because it may have been created under
+    /// metadata that was lost. Such a volume must not be treated as deleted (M3).
     pub(super) fn is_undecided(&self, id: VolumeId) -> bool {
         self.is_recovering()
             || self.discovered().contains_key(&id)
@@ -254,8 +264,9 @@ impl State {
         is_recovered && (self.awaits_replica_report(device) || listed.is_some_and(|devices| devices.contains(device)))
     }
 
-    /// Returns whether `device` keeps a possibly newer replica of some recovered volume. Such a device is not used as a
-    /// spare until the operator has decided.
+    /// Returns whether `device` has a replica that may be newer than the data with which a metadata recovery put the
+    /// volume back into service. Such a device is given no replacement replicas until the operator has decided what to
+    /// do with that replica.
     pub(crate) fn keeps_newer_copy(&self, device: &DeviceId) -> bool {
         self.recovery.newer.values().any(|devices| devices.contains(device))
     }
@@ -272,8 +283,9 @@ impl State {
         }
     }
 
-    /// Iterates over the devices with a replica that awaits the operator's decision after a recovery, possibly with
-    /// duplicates. A drain does not move these replicas.
+    /// Iterates over the devices that have a replica which a metadata recovery found but did not put into service, and
+    /// which is kept until the operator adopts or discards it. May yield duplicates. A drain does not move these
+    /// replicas.
     pub fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
         let found = self.discovered().values().flat_map(|found| found.groups.values());
         found
@@ -281,8 +293,8 @@ impl State {
             .chain(self.recovery.newer.values().flatten())
     }
 
-    /// Checks that the devices selected by `goes` can be removed: fails if one has a replica that awaits the operator's
-    /// decision after a recovery.
+    /// Checks that the devices selected by `goes` can be removed from the cluster. Fails if one has a replica that a
+    /// metadata recovery found but did not put into service, and that the operator has yet to adopt or discard.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let message = "it has replicas that the recovery has kept: see `cairn meta recover status`";
@@ -312,7 +324,8 @@ impl State {
     }
 }
 
-/// Builds the error for a holder's requests after a metadata recovery, until that holder has reported.
+/// Builds the error that a volume's holder gets for its requests after a metadata recovery, until it has reported its
+/// attachment to the recovered metadata service.
 pub(crate) fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,

@@ -14,8 +14,8 @@ use crate::state::events::{Event, EventKind};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
-    /// Command that restores revocations from a list of revoked keys that a device has kept. The proposer has verified
-    /// the root's signature.
+    /// Command that restores revocations during a metadata recovery, from a list of revoked keys that a device has
+    /// kept. The proposer has verified that the cluster's root key signed the list.
     pub struct RestoreRevoked {
         /// Fingerprints of the revoked keys.
         pub keys: BTreeSet<Fingerprint>,
@@ -23,15 +23,16 @@ record! {
 }
 
 record! {
-    /// Command that gives a principal all its roles back after it was readmitted in a metadata recovery.
+    /// Command that gives a principal (a host, person or tool) all its roles back, after a metadata recovery has
+    /// registered it again from its certificate with only provisional rights.
     pub struct ConfirmPrincipal {
         /// Name of the principal to confirm.
         pub name: String,
     }
 }
 
-/// Returns the subset of `roles` that running guests depend on: node and hypervisor. These cannot wait for an
-/// operator's confirmation.
+/// Returns the subset of `roles` that running guests depend on: node and hypervisor. After a metadata recovery these
+/// roles take effect at once, while all others await an operator's confirmation.
 pub(super) fn host_roles(roles: Roles) -> Roles {
     Roles(roles.0 & Roles::of(&[Role::Node, Role::Hypervisor]).0)
 }
@@ -78,8 +79,8 @@ impl State {
         Ok(Outcome::Principal(principal))
     }
 
-    /// Returns the subset of `roles` in effect for `caller`. A principal readmitted in a recovery keeps only its node
-    /// and hypervisor roles until it is confirmed.
+    /// Returns the subset of `roles` in effect for `caller`. A caller that a metadata recovery has registered again
+    /// from its certificate keeps only its node and hypervisor roles until an operator confirms it.
     pub(in crate::state) fn confirmed_roles(&self, caller: &Caller, roles: Roles) -> Result<Roles, Refusal> {
         if !self.recovery.unconfirmed.contains_key(&caller.key) {
             return Ok(roles);
@@ -94,8 +95,8 @@ impl State {
             .ok_or(Refusal::new(Code::Unauthenticated, message))
     }
 
-    /// During a recovery, refuses all commands except reports and those from the cluster key, until a device has
-    /// reported the revoked keys. Otherwise:
+    /// During a metadata recovery, refuses commands until a device has reported the list of revoked keys. Reports to
+    /// the recovery, and commands from the owner of the cluster key, are exempt. Without this check:
     ///
     /// 1. An operator is revoked after the backup.
     /// 2. That operator reaches the recovering cluster first, and creates a new credential.

@@ -24,7 +24,8 @@ record! {
     pub struct NoteFound {
         /// The reporting device.
         pub device: DeviceId,
-        /// The cluster incarnation that the device knew before it listed the first page. Must be the current one.
+        /// Incarnation of the cluster's metadata (it increases with each recovery) that the device knew before it began
+        /// listing its replicas. Must be the current one, which shows that the listing was made for this recovery.
         pub incarnation: ClusterIncarnation,
         /// The volumes on this page, with the device's information about each.
         pub volumes: Vec<VolumeReport>,
@@ -37,15 +38,16 @@ record! {
     /// Command that records that a client holds a volume under a generation granted before the metadata recovery. The
     /// proposer has verified the client's capability.
     pub struct NoteHolding {
-        /// Client id, which identifies one run of the client process.
+        /// Id of the client. A client process gets a new id each time it starts.
         pub client: ClientId,
         /// The client's self-reported address, for display.
         pub address: String,
-        /// Feature level that the client's program supports.
+        /// Highest feature level (cluster-wide version of formats and commands) that the client's program supports.
         pub level: Level,
-        /// Whether the client is a repair worker.
+        /// Whether the client is a repair worker: a storage node that has attached the volume only to repair it.
         pub repair_worker: bool,
-        /// The client's information about the volume: generation, descriptor, group configurations and view table.
+        /// The client's information about the volume: its generation, its signed descriptor, its group configurations
+        /// and its snapshot tree.
         pub volume: VolumeReport,
     }
 }
@@ -54,7 +56,7 @@ record! {
     /// The last attachment granted to a guest's client before a metadata recovery. The client may never have received
     /// the response.
     pub struct LastGrant {
-        /// Client id, which identifies one run of the client process.
+        /// Id of the client. A client process gets a new id each time it starts.
         pub client: ClientId,
         /// Name of the principal that the client authenticated as.
         pub principal: String,
@@ -64,7 +66,8 @@ record! {
 }
 
 impl LastGrant {
-    /// Returns the grant record for `holder`, or `None` if it is a repair worker.
+    /// Returns the record of the attachment granted to `holder`, or `None` if that is a repair worker (a storage node
+    /// that attaches only to repair), which serves no guest.
     pub(super) fn of(holder: &Holder) -> Option<LastGrant> {
         (!holder.repair_worker).then(|| LastGrant {
             client: holder.client,
@@ -75,14 +78,14 @@ impl LastGrant {
 }
 
 record! {
-    /// Command that registers a principal again from its certificate, during a metadata recovery (M9). The proposer has
-    /// verified the root's signature.
+    /// Command that registers a principal (a host, person or tool) again from its certificate, during a metadata
+    /// recovery (M9). The proposer has verified that the cluster's root key signed the certificate.
     pub struct ReadmitPrincipal {
         /// Name of the principal.
         pub name: String,
         /// Fingerprint of the certificate's key.
         pub key: Fingerprint,
-        /// Roles and scope stated in the certificate.
+        /// Roles, and tenant or volume restrictions, stated in the certificate.
         pub profile: PrincipalProfile,
         /// Unix time in milliseconds at which the certificate expires; `None` for never.
         pub expires_ms: Option<u64>,
@@ -144,8 +147,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns the `DiscoveredVolume` record of volume `id`, creating it if needed. Returns `None` if the volume was deleted, or
-    /// no earlier incarnation can have created it.
+    /// Returns the `DiscoveredVolume` record of volume `id`, creating it if needed. Returns `None` if the volume is
+    /// known to be deleted, or its id cannot have been allocated before the metadata recovery.
     fn discovered_mut(&mut self, id: VolumeId) -> Option<&mut DiscoveredVolume> {
         let is_new = self.recovery.unknown.contains(id) || (self.last_volume + 1..=self.incarnation.0).contains(&id.0);
         if is_new && self.recovery.has_begun && self.discovered().len() < 2 * VOLUMES_MAX {

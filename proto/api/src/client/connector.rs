@@ -35,8 +35,9 @@ impl Connector {
         Connector::from(tls::client_config(identity, key, tls::ServerIdentity::Meta))
     }
 
-    /// Connects, retrying with random backoff. A server allows only a few concurrent handshakes per client address, so
-    /// commands that start at the same time can evict each other's connections.
+    /// Connects to the metadata server at `uri`, and retries with random backoff if the server closes the connection. A
+    /// server allows only a few concurrent handshakes per client address, so commands that start at the same time can
+    /// evict each other's connections.
     async fn connect(self, uri: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         for pause_max_ms in DISPLACED_PAUSES_MS {

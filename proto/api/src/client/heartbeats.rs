@@ -1,4 +1,5 @@
-//! Routes a node's heartbeats: through the relay server that the leader assigned, or else directly to the leader.
+//! Routes a node's heartbeats: through the relay (a metadata server that the leader assigned to forward them), or else
+//! directly to the leader.
 
 use std::time::Duration;
 
@@ -12,15 +13,18 @@ use crate::limits::{RELAY_FALLBACK_MS, RELAY_SHUNNED_HEARTBEATS, RELAY_TIMEOUT_M
 /// Sends the heartbeats of one node.
 #[derive(Debug, Default)]
 pub struct Heartbeats {
-    /// Tracks the node's live attachments, so that each heartbeat carries only the changes.
+    /// Tracks the volume attachments that are live on this node, so that each heartbeat carries only the changes to
+    /// that list.
     pub held: HeldSender,
     relay: Option<String>,
-    /// Number of upcoming heartbeats to send directly to the leader, because a relay has failed.
+    /// Number of upcoming heartbeats to send directly to the leader, because the relay (the metadata server that
+    /// normally forwards them) has failed.
     direct: u32,
 }
 
 impl Heartbeats {
-    /// Fills in `request.held` and sends the heartbeat. If the relay does not respond, immediately resends it to the
+    /// Fills in `request.held` with the changes to the node's attachments, and sends the heartbeat. If the relay (the
+    /// metadata server assigned to forward heartbeats) does not respond, immediately resends the heartbeat to the
     /// leader.
     pub async fn send(
         &mut self,

@@ -1,5 +1,6 @@
-//! Tracks the cluster incarnation, which increases with each recovery of the metadata. The client follows the highest
-//! one it has seen, and attaches its signed card to every request (rule M1).
+//! Tracks the cluster incarnation, a number that increases with each disaster recovery of the metadata. The client
+//! follows the highest one it has seen, and attaches the incarnation card (a signed record of that number and the
+//! server addresses) to every request (rule M1).
 
 use bytes::Bytes;
 use cairn_proto::incarnation::IncarnationCard;
@@ -11,12 +12,14 @@ use super::{Attempt, MetaClient, PAUSES, encoded, lock};
 use crate::INCARNATION_KEY;
 use crate::internal::GetIncarnationResponse;
 
-/// Extracts the incarnation card from the gRPC metadata of a request or error response. Does not verify its signature.
+/// Extracts the incarnation card (the signed record of the cluster's latest metadata recovery) from the gRPC metadata
+/// of a request or error response. Does not verify its signature.
 pub fn card_from_metadata(metadata: &MetadataMap) -> Option<IncarnationCard> {
     IncarnationCard::from_bytes(&metadata.get_bin(INCARNATION_KEY)?.to_bytes().ok()?)
 }
 
-/// Adds the incarnation card, if any, to the gRPC metadata of a request or error response.
+/// Adds the incarnation card (the signed record of the cluster's latest metadata recovery), if any, to the gRPC
+/// metadata of a request or error response.
 pub fn attach_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
     if let Some(card) = card {
         metadata.insert_bin(INCARNATION_KEY, MetadataValue::from_bytes(&card.to_bytes()));
@@ -24,13 +27,14 @@ pub fn attach_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
 }
 
 impl MetaClient {
-    /// Returns the card of the highest cluster incarnation that this client has seen.
+    /// Returns the signed record of the highest cluster incarnation that this client has seen. The incarnation
+    /// increases with each disaster recovery of the metadata.
     pub fn incarnation(&self) -> Option<IncarnationCard> {
         lock(&self.shared.state).incarnation.clone()
     }
 
-    /// Processes an incarnation card from any source. Adopts it if it is validly signed and newer; its server addresses
-    /// are then tried too.
+    /// Processes `card`, a signed record of a metadata recovery, from any source. Adopts it if it is validly signed and
+    /// newer than the known one; the server addresses in it are then tried too.
     pub fn observe_incarnation(&self, card: IncarnationCard) {
         let mut state = lock(&self.shared.state);
         if card.replaces(
@@ -42,7 +46,8 @@ impl MetaClient {
         }
     }
 
-    /// Queries every known server for its cluster incarnation, and adopts the highest. Takes at most one second.
+    /// Queries every known server for its cluster incarnation (a number that increases with each disaster recovery of
+    /// the metadata), and adopts the highest. Takes at most one second.
     pub async fn discover_incarnation(&self) {
         let mut queries = JoinSet::new();
         for address in self.order() {

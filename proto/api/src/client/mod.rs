@@ -81,8 +81,8 @@ pub struct MetaClient {
 
 struct Shared {
     identity: Identity,
-    /// Addresses configured by the operator. They are still tried, after the known members, because a server may have
-    /// joined since the member list was received.
+    /// Metadata server addresses configured by the operator. They are still tried, after the known members, because a
+    /// server may have joined since the member list was received.
     configured: Mutex<Vec<String>>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
@@ -92,11 +92,12 @@ struct Shared {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
-    /// Address that the last timed-out call had no time left to try. Later calls start there; otherwise a few
-    /// unresponsive servers could use up every deadline, and the remaining servers would never be tried.
+    /// Metadata server address that the last timed-out call had no time left to try. Later calls start with this
+    /// address; otherwise a few unresponsive servers could use up every deadline, and the remaining servers would never
+    /// be tried.
     untried: Option<String>,
     incarnation: Option<IncarnationCard>,
-    /// Feature level of the cluster, from the most recent response.
+    /// Feature level of the cluster (the version of the formats that it uses), from the most recent response.
     level: Level,
     channels: BTreeMap<String, ((Fingerprint, RootStep), Channel)>,
 }

@@ -34,7 +34,7 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// Lists all volumes that have their own schedules.
+        /// Lists all volumes that have snapshot or backup schedules of their own.
         all_scheduled_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
             after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
             scheduled: true,
@@ -50,7 +50,8 @@ impl MetaClient {
     }
 
     all_pages! {
-        /// Lists all snapshots and bookmarks of `volume`, or of all volumes if it is `None`.
+        /// Lists all snapshots and bookmarks (markers kept of deleted snapshots, for changed-block lists) of `volume`,
+        /// or of all volumes if it is `None`.
         all_snapshots(volume: Option<VolumeSelector>) -> ListSnapshotsResponse = list_snapshots.snapshots,
         |last| ListSnapshotsRequest {
             volume: volume.clone(),

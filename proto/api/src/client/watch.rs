@@ -36,14 +36,14 @@ impl MetaClient {
         Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
     }
 
-    /// Subscribes to the names of the processes whose diagnostics the leader requests. Updated only while this client
-    /// [watches](Self::watch).
+    /// Subscribes to the names of the processes from which the leader requests diagnostics for a support bundle.
+    /// Updated only while this client [watches](Self::watch).
     pub fn diagnostics_requests(&self) -> tokio::sync::watch::Receiver<Vec<String>> {
         self.shared.diagnostics_requests.subscribe()
     }
 
-    /// Reports this process's progress in a rotation of the root key to the leader, and installs the roots and
-    /// certificate from the response. `client_id` may be empty.
+    /// Takes part in a rotation of the cluster's root key: reports to the leader which step this process has reached,
+    /// and installs the trusted root keys and the certificate from the response. `client_id` may be empty.
     pub async fn follow_root(&self, client_id: &[u8]) -> Result<(), ClientError> {
         let identity = self.identity();
         let request = RefreshCredentialRequest {

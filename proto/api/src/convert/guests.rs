@@ -33,7 +33,7 @@ impl admin::Guest {
 }
 
 impl internal::ClaimVolumeRequest {
-    /// Builds the protobuf request for `claim` on `volume`.
+    /// Builds the protobuf request for `claim`, by which an export asks meta to let a guest use `volume`.
     pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim) -> internal::ClaimVolumeRequest {
         internal::ClaimVolumeRequest {
             volume,
@@ -49,7 +49,8 @@ impl internal::ClaimVolumeRequest {
         }
     }
 
-    /// Converts this protobuf request to a `Claim`. `None` if a field is missing or invalid.
+    /// Converts this protobuf request to a `Claim` (an export's request to let a guest use a volume). `None` if a field
+    /// is missing or invalid.
     pub fn to_claim(self) -> Option<Claim> {
         Some(Claim {
             run: ClientId(self.client_id.try_into().ok()?),
@@ -87,7 +88,8 @@ impl From<Ruling> for internal::ClaimVolumeResponse {
 }
 
 impl internal::ClaimVolumeResponse {
-    /// Converts this protobuf response to a `Ruling`. `None` if the verdict is unknown to this version.
+    /// Converts this protobuf response to a `Ruling` (meta's decision on whether a guest may use a volume). `None` if
+    /// the verdict is unknown to this version.
     pub fn to_ruling(self) -> Option<Ruling> {
         Some(Ruling {
             verdict: match self.verdict.as_str() {

@@ -104,8 +104,8 @@ impl internal::GroupConfig {
 }
 
 impl internal::Mark {
-    /// Converts a `Mark` (meta's query about a replica's frozen snapshots, or the response of `device`) to its protobuf
-    /// message.
+    /// Converts a `Mark` to its protobuf message. A `Mark` is meta's query, or the response of `device`, about which
+    /// snapshots a replica holds completely and has made immutable.
     pub fn new(device: DeviceId, mark: &Mark) -> internal::Mark {
         internal::Mark {
             device: Some(device.into()),
@@ -118,7 +118,8 @@ impl internal::Mark {
         }
     }
 
-    /// Converts this protobuf message to a device id and a `Mark`. `None` if the device or group is missing or invalid.
+    /// Converts this protobuf message to a device id and a `Mark` (a query or response about which snapshots a replica
+    /// holds completely). `None` if the device or group is missing or invalid.
     pub fn to_mark(&self) -> Option<(DeviceId, Mark)> {
         let [above, cut, frozen] = [self.above, self.cut, self.frozen].map(Version::from_bits);
         let group = GroupId {

@@ -1,4 +1,4 @@
-//! Protobuf conversions for a volume's QoS settings: rate limits, guaranteed IOPS (floor) and weight.
+//! Protobuf conversions for a volume's QoS settings: rate limits, guaranteed IOPS (floor) and scheduling weight.
 
 use cairn_proto::qos::{Qos, Rate, Rates, Share};
 

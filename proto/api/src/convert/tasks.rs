@@ -1,4 +1,5 @@
-//! Protobuf conversions for meta's tasks to holders, the responses to them, view tables and clone origins.
+//! Protobuf conversions for the snapshot tasks that meta sends to holders, the responses to them, view tables (a
+//! volume's list of snapshots) and clone origins.
 
 use std::time::Duration;
 

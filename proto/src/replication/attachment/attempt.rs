@@ -1,10 +1,12 @@
-//! The holder's side of a snapshot *attempt*, from closing the head to meta's commit (rules V9, V11 and V17).
+//! The holder's side of taking a snapshot. An *attempt* lasts from closing the head (the volume's writable state) at a
+//! cut, the last write version that the snapshot includes, until meta commits the snapshot (rules V9, V11 and V17).
 //!
-//! 1. The head is closed once all groups are served. Until then an older holder may still write.
+//! 1. The head is closed once all groups have finished comparing their replicas. Until then an older holder may still
+//!    write.
 //! 2. In a multi-volume snapshot, write acknowledgements are held back until all volumes have closed their heads. That
 //!    also holds back reads of these writes (rule 15).
 //! 3. The holder is ready once every write below the cut has finished. Before that it may abort the attempt on its own.
-//! 4. After that, only a view table from meta can end the attempt.
+//! 4. After that, only a view table (list of snapshots) from meta can end the attempt.
 
 use std::time::Duration;
 
@@ -21,41 +23,43 @@ use crate::views::ViewTable;
 #[derive(Default)]
 pub(super) struct Attempts {
     open: Option<Attempt>,
-    /// Layer number and outcome of the last attempt that ended. No new attempt may use this number or a lower one.
+    /// Number and outcome of the last snapshot attempt that ended. An attempt is identified by the layer number it
+    /// gives to later writes; no new attempt may use this number or a lower one.
     ended: Option<(Layer, Reply)>,
-    /// Layer number of a snapshot task that is waiting for all groups to be served, and the time at which it started
-    /// waiting.
+    /// Identifying layer number of a snapshot request that is waiting for all groups to finish comparing their
+    /// replicas, and the time at which it started waiting.
     waiting: Option<(Layer, Time)>,
 }
 
 #[derive(Clone, Copy)]
 struct Attempt {
-    /// Layer number of the new head.
+    /// Layer number given to the writes that follow this snapshot. Also identifies the snapshot attempt.
     number: Layer,
     cut: Version,
-    /// Size of the volume at the cut.
+    /// Size of the volume at the instant of the snapshot.
     size: ByteSize,
     stage: Stage,
-    /// Deadline of the current stage.
+    /// Deadline of the snapshot attempt's current stage.
     until: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Write acknowledgements are held back until all volumes of a multi-volume snapshot have closed their heads.
+    /// Write acknowledgements are held back until every volume of a multi-volume snapshot has fixed its snapshot point,
+    /// so that the snapshots are consistent with each other.
     Holding,
-    /// Waiting for in-flight writes below the cut to finish.
+    /// Waiting for the in-flight writes that belong to the snapshot to finish.
     Writing,
-    /// Reported as ready: meta may commit the snapshot at any moment.
+    /// The holder has reported the snapshot as complete, so meta may commit it at any moment.
     Ready,
 }
 
-/// Reply that aborts an attempt and makes the leader start another one.
+/// Reply that aborts a snapshot attempt and makes the meta leader start another one.
 const TRY_AGAIN: Reply = Reply::Aborted { group: None };
 
 impl Attempts {
-    /// Forbids attempts with layer numbers up to `number`, because an earlier holder may have written to these layers
-    /// (rule V11).
+    /// Forbids snapshot attempts that would give later writes a layer number up to `number`, because an earlier holder
+    /// may already have written under these numbers (rule V11).
     pub(super) fn forbid(&mut self, number: Layer) {
         self.ended = Some((number, TRY_AGAIN));
     }
@@ -64,7 +68,8 @@ impl Attempts {
         self.open.is_some()
     }
 
-    /// Returns the layer number of a ready attempt whose commit by meta has timed out.
+    /// Returns the identifying layer number of the snapshot attempt in progress, if it was reported as ready and meta
+    /// has not committed it in time.
     pub(super) fn overdue(&self, now: Time) -> Option<Layer> {
         let overdue = self
             .open
@@ -74,7 +79,8 @@ impl Attempts {
 }
 
 impl Coordinator {
-    /// Executes a snapshot or view-table task from the leader. `size` is the volume size; no write has gone beyond it.
+    /// Executes a task from the meta leader: one step of taking a snapshot, or an update of the volume's list of
+    /// snapshots. `size` is the volume size; no write has gone beyond it.
     pub(super) fn handle_task(&mut self, task: Task, size: ByteSize) {
         if task.generation != self.cx.holder.generation || !self.cx.is_active() {
             return;
@@ -110,8 +116,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns true if all groups are served. If not, the leader repeats its task; after `attempt_timeout` the attempt
-    /// is aborted with a reply that names the unserved group.
+    /// Returns true if all groups have finished comparing their replicas, so that the snapshot attempt `number` can
+    /// start. If not, the leader repeats its task; after `attempt_timeout` the attempt is aborted with a reply that
+    /// names an unfinished group.
     fn check_served(&mut self, number: Layer) -> bool {
         let waiting = self.attempts.waiting.take().filter(|(waits, _)| *waits == number);
         let Some(group) = self.unready_group(Version::ZERO) else {
@@ -132,8 +139,9 @@ impl Coordinator {
             .find(|g| !self.groups[*g].has_ended_writes(cut.seq()))
     }
 
-    /// Returns the write number at which a snapshot would close the head now; `None` if the numbers are exhausted. It
-    /// equals this attachment's last cut plus one (or 1) only if nothing was written since.
+    /// Returns the write sequence number that would be the cut (upper bound of the included writes) of a snapshot taken
+    /// now; `None` if the numbers are exhausted. It is one above the cut of this attachment's last snapshot (or 1) only
+    /// if nothing was written since.
     pub fn next_cut(&self) -> Option<Seq> {
         let last = self.groups.values().map(|group| group.lowest_cut()).max();
         last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new)
@@ -193,7 +201,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports the snapshot attempt as ready once every write below its cut has finished (rule V9).
+    /// Reports the snapshot in progress to meta as ready to commit, once every write that belongs to it has finished
+    /// (rule V9).
     pub(super) fn check_ready(&mut self) {
         if let Some(attempt) = self.attempts.open
             && attempt.stage == Stage::Writing
@@ -205,8 +214,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles the timeout of a snapshot attempt's current stage: aborts the attempt or, if it is ready, arranges for
-    /// meta to end it.
+    /// Handles the timeout of a snapshot attempt's current stage: aborts the attempt or, if it was already reported as
+    /// ready to commit, arranges for meta to end it.
     pub(super) fn attempt_timeout(&mut self) {
         let Some(attempt) = self.attempts.open else { return };
         match attempt.stage {
@@ -219,7 +228,8 @@ impl Coordinator {
         }
     }
 
-    /// Aborts the snapshot attempt, unless it is already ready, because the volume is being released.
+    /// Aborts the snapshot in progress because the volume is being released, unless it was already reported to meta as
+    /// ready to commit.
     pub(super) fn abandon_attempt(&mut self) {
         if let Some(attempt) = self.attempts.open.filter(|attempt| attempt.stage != Stage::Ready)
             && self.cx.fenced.is_none()
@@ -242,8 +252,8 @@ impl Coordinator {
         self.release_held_acks();
     }
 
-    /// Returns meta's view table plus the view of the snapshot attempt in progress. Ends the attempt if meta has
-    /// committed or superseded it (rule V17).
+    /// Returns meta's table of the volume's snapshots, extended by the snapshot in progress. Ends that snapshot attempt
+    /// if meta has committed or superseded it (rule V17).
     pub(super) fn table_with_attempt(&mut self) -> ViewTable {
         let views = self.cx.views.lineage.views.clone();
         match self.attempts.open {

@@ -30,14 +30,15 @@ pub(crate) struct Context {
     pub(crate) holder: Holder,
     pub(crate) now: Time,
     pub(super) pauses: Pauses,
-    /// Time of the first event.
+    /// Time at which the coordinator handled its first event.
     pub(crate) began: Option<Time>,
     pub(crate) members: Members,
     pub(crate) requests: Requests,
     pub(crate) timers: Timers<Timer>,
     /// Queue of actions for the driver to execute, in order.
     pub(crate) actions: VecDeque<Action>,
-    /// Groups whose copies and comparisons may be able to continue after the current event.
+    /// Groups whose state the current event has changed. After the event, each is polled to continue its replica
+    /// comparisons and copies.
     pub(crate) touched: WorkQueue<GroupIndex>,
     /// The newer generation that took over the volume, once one has been seen.
     pub(crate) fenced: Option<Generation>,
@@ -45,11 +46,11 @@ pub(crate) struct Context {
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
     pub(crate) views: ViewState,
-    /// False only if no read is waiting for members to confirm the generation. Avoids scanning all groups on every
-    /// response.
+    /// False only if no finished read is waiting for members to confirm that this client still holds the volume. Avoids
+    /// scanning all groups on every response.
     pub(crate) may_hold_reads: bool,
-    /// During a multi-volume snapshot: durable writes whose acknowledgement is delayed until all volumes have closed
-    /// their heads.
+    /// During a multi-volume snapshot: durable writes whose acknowledgement is delayed until all volumes have fixed
+    /// their snapshot point, so that the snapshots are consistent with each other.
     pub(crate) held_back: Option<Vec<OpToken>>,
 }
 
@@ -86,8 +87,8 @@ impl Context {
         self.fenced.is_none() && self.release == Release::NotStarted
     }
 
-    /// Returns true if descriptors and configurations may be sent to members. This lasts into a release, because
-    /// draining operations depend on it.
+    /// Returns true if volume descriptors and group configurations may be sent to members. This stays true while a
+    /// detach waits for the remaining operations, because members count towards their quorums only with both.
     pub(crate) fn may_inform(&self) -> bool {
         self.fenced.is_none() && matches!(self.release, Release::NotStarted | Release::Draining)
     }
@@ -97,7 +98,8 @@ impl Context {
         self.actions.push_back(Action::Notice(notice));
     }
 
-    /// Completes an operation. During a multi-volume snapshot, a successful write is held back instead.
+    /// Completes an operation. While the volumes of a multi-volume snapshot are fixing their snapshot point, the
+    /// acknowledgement of a successful write is delayed instead.
     pub(crate) fn done(&mut self, op: OpToken, result: Result<Outcome, OpError>) {
         match (&mut self.held_back, &result) {
             (Some(held), Ok(Outcome::Written)) => held.push(op),
@@ -105,7 +107,8 @@ impl Context {
         }
     }
 
-    /// Queues one message to `devices` and registers the request. `to` holds their slots, as in `SentRequest::to`.
+    /// Queues one message to `devices` and registers it as an in-flight request. `to` holds the devices' slots (their
+    /// member indexes within the group), as in `SentRequest::to`.
     pub(crate) fn send(
         &mut self,
         devices: Vec<crate::ids::DeviceId>,

@@ -1,5 +1,6 @@
-//! Distributes the volume's descriptor to the devices (rule 63). A device receives it after its seal, and joins its
-//! groups only once it has stored it.
+//! Distributes the volume's descriptor (the signed record of its name, size, key and settings) to the devices, so that
+//! lost metadata can be recovered from them (rule 63). A device receives it after recording the holder's generation,
+//! and joins its groups only once it has stored it.
 
 use super::Coordinator;
 use super::members::MemberId;
@@ -53,8 +54,8 @@ impl Coordinator {
         }
     }
 
-    /// Installs a volume descriptor. If it has changed, no member counts towards quorums until it has stored the new
-    /// one.
+    /// Installs a volume descriptor (the signed record of its name, size, key and settings). If it has changed, no
+    /// member counts towards quorums until it has stored the new one.
     pub(super) fn set_descriptor(&mut self, descriptor: Box<Descriptor>) {
         let is_known = self.descriptor.as_ref() == Some(&descriptor);
         self.descriptor = Some(descriptor);
@@ -74,7 +75,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends the descriptor to a sealed device that lacks it.
+    /// Sends the volume descriptor to a device that lacks it, provided that the device has already recorded this
+    /// holder's generation.
     pub(super) fn send_descriptor(&mut self, m: MemberId) {
         let may_send = self.cx.may_inform();
         let member = &mut self.cx.members[m];

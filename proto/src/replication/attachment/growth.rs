@@ -1,7 +1,8 @@
 //! Handling of groups added by growing the volume (rules G1 to G3). The attachment brings them up while its other
 //! groups keep serving.
 //!
-//! A group is *open* once a metadata recovery would look for it. Operations are passed only to open groups.
+//! An added group is *open* once an older group has stored the volume's new size, so that a recovery of lost metadata
+//! from the devices would look for the added group too. Operations are passed only to open groups.
 
 use super::Coordinator;
 use crate::ids::{GroupIndex, Seq};
@@ -14,17 +15,19 @@ use crate::table::Key;
 /// State for bringing up the groups that a volume resize has added.
 #[derive(Default)]
 pub(super) struct Growth {
-    /// Groups below this index are open: a metadata recovery would look for them, so they may receive I/O.
+    /// Groups below this index may receive I/O. A group added by a resize may do so only once a recovery of lost
+    /// metadata would know of it; otherwise its writes could be lost.
     pub(super) open: usize,
-    /// Operations queued for groups that are not open yet.
+    /// Operations queued for groups that a resize has added and that may not receive I/O yet.
     pub(super) waiting: Vec<(OpToken, Operation)>,
-    /// Write number of the last snapshot cut made by this attachment.
+    /// Upper bound of the write sequence numbers included in the last snapshot that this attachment took. A group added
+    /// later must number its writes above it.
     pub(super) last_cut: Option<Seq>,
 }
 
 impl Coordinator {
-    /// Returns the group of each operation that is queued because its group is not open yet. The holder may not have
-    /// these groups' configurations.
+    /// Returns the group of each operation that is queued because a resize has added the group and it may not receive
+    /// I/O yet. The holder may not have these groups' configurations.
     pub fn awaited_groups(&self) -> impl Iterator<Item = GroupIndex> {
         let layout = self.cx.settings.layout;
         let waiting = self.growth.waiting.iter();
@@ -60,7 +63,7 @@ impl Coordinator {
         }
     }
 
-    /// Queues an operation until its group is open. A read-ahead is skipped instead.
+    /// Queues an operation until its group, added by a resize, may receive I/O. A read-ahead is skipped instead.
     pub(super) fn await_group(&mut self, op: OpToken, operation: Operation) {
         if matches!(operation, Operation::ReadAhead { .. }) {
             return self.cx.done(op, Ok(Outcome::Skipped));
@@ -72,8 +75,8 @@ impl Coordinator {
         self.growth.waiting.push((op, operation));
     }
 
-    /// Opens all groups for I/O once the new descriptor is stored by a group that a metadata recovery would look for
-    /// (rule G3).
+    /// Allows I/O to the groups added by a resize, once an older group has stored the volume descriptor with the new
+    /// size. A recovery of lost metadata would then find the added groups (rule G3).
     pub(super) fn open_groups(&mut self) {
         let open = self.growth.open;
         if open == self.groups.len() {

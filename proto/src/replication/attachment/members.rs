@@ -43,7 +43,8 @@ pub(crate) struct Members {
     by_device: BTreeMap<DeviceId, MemberId>,
     /// True if devices were added since the driver was last notified.
     pub(super) have_changed: bool,
-    /// Device pairs (source, fetcher) that could not connect to each other, with the time at which to retry.
+    /// Device pairs (source, target) for which a direct device-to-device copy failed to connect, with the time at which
+    /// to retry.
     unreachable_pairs: BTreeMap<(MemberId, MemberId), Time>,
 }
 
@@ -63,7 +64,7 @@ impl Members {
         })
     }
 
-    /// Returns true if this (source, fetcher) pair of devices recently failed to connect to each other.
+    /// Returns true if a direct copy between this (source, target) pair of devices recently failed to connect.
     pub(crate) fn is_pair_unreachable(&self, pair: (MemberId, MemberId), now: Time) -> bool {
         self.unreachable_pairs.get(&pair).is_some_and(|until| now < *until)
     }
@@ -76,7 +77,7 @@ impl Members {
         self.table.values()
     }
 
-    /// Drops all read grants.
+    /// Forgets the read leases received from all devices.
     pub(super) fn drop_grants(&mut self) {
         for member in self.table.values_mut() {
             member.grant_until = Time::ZERO;
@@ -101,7 +102,7 @@ impl std::ops::IndexMut<MemberId> for Members {
 /// A device that is a member of at least one group of the volume.
 pub(crate) struct Member {
     pub(crate) device: DeviceId,
-    /// The groups that track this device, and its slot in each.
+    /// The groups that track this device, and its slot (member index) in each.
     pub(crate) groups: Vec<(GroupIndex, Slot)>,
     /// The most recent group configuration that lists this device; included in its `Seal` request.
     pub(crate) named_in: Option<Box<(GroupIndex, GroupConfig)>>,
@@ -116,17 +117,21 @@ pub(crate) struct Member {
     pub(crate) sealed: bool,
     pub(crate) descriptor_sync: DescriptorSync,
     pub(crate) view_sync: ViewSync,
-    /// Highest commit sequence seen from this device.
+    /// Highest count of durable commits that this device has reported.
     pub(crate) commit: CommitSeq,
-    /// Commit sequence that the device recovered at startup, from its last `Hello`.
+    /// Count of durable commits that the device found at startup, from its last `Hello`. A changed value shows that the
+    /// device has restarted.
     pub(crate) recovered: Option<CommitSeq>,
-    /// Time until which we may rely on this device's read grant (rule 8).
+    /// Expiry of this device's read lease. Until then, reads need not ask the device whether a newer holder exists
+    /// (rule 8).
     pub(crate) grant_until: Time,
-    /// The device's signed address and keys, for fetches by other devices. Kept across reconnects.
+    /// The device's signed address and keys, which other devices need to copy blocks directly from it. Kept across
+    /// reconnects.
     pub(crate) card: Option<Arc<DeviceCard>>,
     /// True if the device advertised support for `Fetch` on the current connection.
     pub(crate) can_fetch: bool,
-    /// The latest request that the device served under our generation, which confirms reads begun before it (rule 17).
+    /// The latest request that the device served under our generation. It proves, for every read begun before it, that
+    /// the device had seen no newer holder (rule 17).
     pub(crate) confirmed: Option<RequestId>,
     /// The in-flight `Confirm` request to this device, if any.
     pub(crate) confirming: Option<RequestId>,
@@ -170,11 +175,11 @@ impl Member {
         }
     }
 
-    /// Records the commit sequences from a device's `Hello`. Returns `Some(expected)` if the device has lost commits
-    /// that it had acknowledged (rule 27).
+    /// Records the commit counts from a device's `Hello`. If the device has lost commits that it had acknowledged,
+    /// returns the count that it should have had (rule 27).
     ///
-    /// After a restart the *recovered* sequence is compared. The current one could hide the loss, because the device
-    /// may have committed for other clients since.
+    /// After a restart `recovered`, the count that the device found at startup, is compared. The current count could
+    /// hide the loss, because the device may have committed for other clients since.
     pub(crate) fn handle_hello(&mut self, commit: CommitSeq, recovered: CommitSeq) -> Option<CommitSeq> {
         let expected = self.commit;
         let has = match self.recovered {
@@ -190,8 +195,8 @@ impl Member {
         None
     }
 
-    /// Records that the device served `request` under our generation. `grant_until` is the expiry of the read grant in
-    /// the response, if any (rule 8).
+    /// Records that the device served `request` under our generation, and so had seen no newer holder. `grant_until` is
+    /// the expiry of the read lease in the response, if any (rule 8).
     pub(super) fn confirm(&mut self, request: RequestId, grant_until: Option<Time>) {
         self.confirmed = self.confirmed.max(Some(request));
         self.grant_until = grant_until.map_or(self.grant_until, |until| self.grant_until.max(until));
@@ -207,8 +212,8 @@ impl Member {
         self.commit = self.commit.max(commit);
     }
 
-    /// Returns true if the device confirms our generation for a read that started at request id `began`: by a valid
-    /// read grant, or by a response to that or a later request (rule 17).
+    /// Returns true if the device vouches that it had seen no newer holder when a read started, at request id `began`:
+    /// by a valid read lease, or by a response to that or a later request (rule 17).
     pub(crate) fn confirms_generation(&self, now: Time, began: RequestId) -> bool {
         self.has_grant(now) || self.confirmed.is_some_and(|confirmed| confirmed >= began)
     }
@@ -283,8 +288,8 @@ impl Context {
         )
     }
 
-    /// Records that a (source, fetcher) pair of members could not connect, so that no fetch between them is requested
-    /// for a while. If too many pairs are recorded, the one that expires first is dropped.
+    /// Records that a (source, target) pair of members could not connect, so that no direct copy between them is
+    /// requested for a while. If too many pairs are recorded, the one that expires first is dropped.
     pub(crate) fn mark_pair_unreachable(&mut self, pair: (MemberId, MemberId), failed: &Failed) {
         let now = self.now;
         let pause = self.limits.fetch_pause;
@@ -328,13 +333,14 @@ impl Context {
 }
 
 impl Coordinator {
-    /// Returns the groups that track a device, with its slot in each. Returns a copy, because calling the groups may
-    /// change the list.
+    /// Returns the groups that track a device, with its slot (member index) in each. Returns a copy, because calling
+    /// the groups may change the list.
     fn groups_of(&self, m: MemberId) -> Vec<(GroupIndex, Slot)> {
         self.cx.members[m].groups.clone()
     }
 
-    /// Handles a new connection to a device: checks it for lost commits, then sends it a `Seal`.
+    /// Handles a new connection to a device: checks whether it has lost commits, then sends it a `Seal`, the request
+    /// that fences older holders.
     pub(super) fn handle_connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
@@ -357,8 +363,8 @@ impl Coordinator {
         self.cx.seal(m);
     }
 
-    /// Sends a new capability to all connected devices in another `Seal` (rule 50). They stay sealed and joined
-    /// meanwhile.
+    /// Sends a renewed capability, for example after a resize, to all connected devices by repeating the `Seal` request
+    /// (rule 50). The devices keep serving I/O meanwhile.
     pub(super) fn send_capability(&mut self, capability: Capability) {
         assert_eq!(capability.generation, self.cx.grant.generation);
         self.cx.grant.capability = capability;
@@ -383,7 +389,7 @@ impl Coordinator {
         self.schedule_health_check();
     }
 
-    /// Retries the seal or join requests that a device has rejected.
+    /// Retries the `Seal` (fence older holders) or `Join` (become a group member) requests that a device has rejected.
     pub(super) fn retry_member(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !member.connected || !self.cx.may_inform() {
@@ -399,8 +405,8 @@ impl Coordinator {
         self.join_groups(m);
     }
 
-    /// Sends a sealed device any state it lacks: first the view table and the descriptor, then the configurations of
-    /// its groups.
+    /// Sends a device that has recorded our generation any state it lacks: first the volume's table of snapshots and
+    /// its descriptor, then the configurations of the device's groups.
     pub(super) fn join_groups(&mut self, m: MemberId) {
         self.ensure_table_sent(m);
         self.send_descriptor(m);
@@ -440,7 +446,8 @@ impl Coordinator {
         }
     }
 
-    /// Records a device's card, which other devices need to fetch from it, and whether it supports `Fetch`.
+    /// Records a device's signed address and keys (`card`), which other devices need to copy blocks directly from it,
+    /// and whether it can make such copies itself.
     pub(super) fn handle_located(&mut self, device: DeviceId, card: Option<Arc<DeviceCard>>, can_fetch: bool) {
         if let Some(m) = self.cx.members.find(device) {
             self.cx.members[m].card = card.filter(|card| card.device() == device);
@@ -458,7 +465,8 @@ impl Coordinator {
         self.unjoin(m);
     }
 
-    /// Marks a device as unusable until it is sealed and joined again, and abandons its in-flight requests.
+    /// Marks a device as unusable until it has again recorded our generation and rejoined its groups, and abandons its
+    /// in-flight requests.
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
         self.cx.members[m].descriptor_sync = DescriptorSync::Due;

@@ -88,20 +88,22 @@ pub(crate) enum Timer {
     Member(members::MemberId),
     /// Retry the requests that members of a group rejected.
     Group(GroupIndex),
-    /// A group's timeout for members that are missing at attach or that delay the replica comparison.
+    /// A group has waited long enough for members that are missing at attach, or that delay the comparison of its
+    /// replicas.
     Timeout(GroupIndex),
-    /// A group should start serving I/O before its replica comparison ends, or such an early read has timed out on a
-    /// member.
+    /// A group should start serving I/O although its replicas are still being compared, or a read issued during that
+    /// comparison has timed out on a member.
     Early(GroupIndex),
     /// Check the health of all members.
     Health,
     /// Retry the request to meta after a backoff.
     Meta,
-    /// Start copies that were throttled.
+    /// Start background copies that were delayed by their rate limit.
     Pace,
-    /// Notify devices of the snapshots that they have complete, and poll whether pages of deleted views remain.
+    /// Notify devices of which snapshots their replicas hold completely, and poll whether they still store index pages
+    /// of deleted snapshots.
     Views,
-    /// The current stage of a snapshot attempt has timed out.
+    /// The current stage of the snapshot in progress has timed out.
     Attempt,
 }
 
@@ -159,7 +161,7 @@ impl Coordinator {
         self.cx.grant.generation
     }
 
-    /// Returns the devices to which the owner must keep connections.
+    /// Returns the devices to which the coordinator's caller must keep connections.
     pub fn devices(&self) -> impl Iterator<Item = DeviceId> {
         self.cx.members.values().map(|member| member.device)
     }
@@ -252,7 +254,7 @@ impl Coordinator {
         self.follow_up(None);
     }
 
-    /// Returns the next action for the owner to execute, if any.
+    /// Returns the next action for the caller to execute, if any.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.cx.actions.pop_front()
     }
@@ -287,8 +289,8 @@ impl Coordinator {
         self.check_invariants(about);
     }
 
-    /// Routes an operation to its group, or queues it if that group was added by a resize and is not open for I/O yet.
-    /// Returns the group if it is open.
+    /// Routes an operation to the group that stores its chunk, and returns that group. If a resize has added the group
+    /// and it may not receive I/O yet, queues the operation and returns `None`.
     fn submit(&mut self, op: OpToken, operation: Operation) -> Option<GroupIndex> {
         let g = self.cx.settings.layout.group_of(operation.range().chunk());
         let is_open = g.index() < self.growth.open;
@@ -302,7 +304,8 @@ impl Coordinator {
         is_open.then_some(g)
     }
 
-    /// Shortens every group's wait for missing members, because a caller is waiting until all groups are served.
+    /// Shortens the time for which each group waits for missing members at attach, because a snapshot request is
+    /// blocked until all groups have compared their replicas.
     fn shorten_waits(&mut self) {
         self.groups.values_mut().for_each(Group::shorten_waits);
     }
@@ -323,7 +326,8 @@ impl Coordinator {
         }
     }
 
-    /// Flags members that have left a list or copy-source request unanswered for longer than `source_timeout`.
+    /// Marks as unresponsive the members that have not responded within `source_timeout` to a request to list their
+    /// blocks, or to read blocks for a copy to another member.
     fn flag_unresponsive(&mut self) {
         let late = self.cx.requests.late(self.cx.now, self.cx.limits.source_timeout);
         for g in self.groups.keys() {

@@ -1,7 +1,7 @@
-//! Throttles background copies to members of served groups, so that guests are not slowed down. The owner of the
-//! attachments sets the rate ([`Pace`]) based on guest latency ([`GuestLoad`]).
+//! Throttles background copies between replicas, so that guests are not slowed down. The owner of the attachments sets
+//! the rate ([`Pace`]) based on guest latency ([`GuestLoad`]).
 //!
-//! Copies that a group needs before it can be served are not throttled, because guests are waiting for them.
+//! Copies made while a group compares its replicas at attach are not throttled, because guests are waiting for them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl TokenBucket {
     }
 }
 
-/// The throttle for background copies, and the guest statistics from which the owner sets it.
+/// The throttle for background copies, and the guest I/O statistics from which the client chooses its rate.
 #[derive(Default)]
 pub(crate) struct CopyPace {
     bucket: TokenBucket,
@@ -133,7 +133,8 @@ pub(crate) struct CopyPace {
     waiting: BTreeSet<GroupIndex>,
     /// Guest statistics since the last call to `take_guest_load`.
     load: GuestLoad,
-    /// Whether [`Action::Copying`] was sent.
+    /// Whether the coordinator's caller has been notified, with [`Action::Copying`], that background copies are
+    /// running.
     copying_reported: bool,
 }
 

@@ -34,13 +34,14 @@ impl Pauses {
 }
 
 impl Context {
-    /// Returns the time elapsed since `since`, excluding the holder's own pauses. Used for member timeouts, but never
-    /// for read grants.
+    /// Returns the time elapsed since `since`, excluding periods in which the holder's own process did not run. Used
+    /// for member timeouts, but never for read leases, which expire in real time.
     pub(crate) fn waited(&self, since: Time) -> Duration {
         self.now.saturating_since(since) - self.pauses.since(since)
     }
 
-    /// Returns the time at which [waited](Self::waited) will reach `span`, unless the holder pauses again.
+    /// Returns the time at which a timeout of `span` that started at `since` expires. As in [waited](Self::waited),
+    /// periods in which the holder's process did not run don't count, so a further pause moves this time.
     pub(crate) fn after_waiting(&self, since: Time, span: Duration) -> Time {
         since + self.pauses.since(since) + span
     }

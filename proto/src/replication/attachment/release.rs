@@ -14,9 +14,9 @@ pub(crate) enum Release {
     NotStarted,
     /// Waiting for all operations to finish.
     Draining,
-    /// `Release` requests have been sent to the devices.
+    /// `Release` requests, which end this holder's read leases, have been sent to the devices.
     Sent,
-    /// Every device has responded or disconnected.
+    /// Every device has responded to its `Release` request, or has disconnected.
     Done,
 }
 

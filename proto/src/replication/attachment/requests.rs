@@ -24,15 +24,15 @@ pub(crate) enum Purpose {
 /// Kind of a device-level request, one that is not specific to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DeviceQuery {
-    /// Make our generation durable.
+    /// Store our generation durably, and reject requests of older holders.
     Seal,
     /// Store the volume's descriptor.
     Describe,
-    /// Install the view table with this number.
+    /// Install the view table (list of the volume's snapshots) that has this sequence number.
     Views(TableNumber),
     /// Confirm that the device still serves our generation.
     Confirm,
-    /// End this attachment's read grant.
+    /// End this attachment's read lease on the device.
     Release,
 }
 
@@ -41,7 +41,8 @@ pub(crate) enum DeviceQuery {
 pub(crate) struct SentRequest {
     pub(crate) purpose: Purpose,
     pub(crate) at: Time,
-    /// Group slots of the members that have not responded yet. A device-level request uses slot 0.
+    /// Bitmask of the group members that have not responded yet, by slot (member index). A request that is not specific
+    /// to a group uses slot 0.
     pub(crate) to: SlotMask,
 }
 
@@ -86,7 +87,7 @@ impl Requests {
         self.sent.get(&request).map(|sent| sent.at)
     }
 
-    /// Returns true if a request whose purpose satisfies `matches_key` is in flight.
+    /// Returns true if a request whose purpose satisfies `is_meant` is in flight.
     pub(super) fn is_in_flight(&self, is_meant: impl Fn(Purpose) -> bool) -> bool {
         self.sent.values().any(|sent| is_meant(sent.purpose))
     }
@@ -108,7 +109,8 @@ impl Requests {
         lost.into_iter().map(|(_, query)| query).collect()
     }
 
-    /// Marks the response from `slot` as received, and removes the request if it was the last one.
+    /// Marks the response of the member with index `slot` as received, and removes the request if no other response is
+    /// outstanding.
     fn mark_responded(&mut self, request: RequestId, slot: Slot) {
         if let Entry::Occupied(mut sent) = self.sent.entry(request) {
             sent.get_mut().to.remove(slot);
@@ -139,7 +141,8 @@ impl Requests {
 }
 
 impl Coordinator {
-    /// Resolves `slot` of a request with the given purpose to a member id.
+    /// Returns the attachment-wide id of the member that a request was sent to, given the request's `purpose` and the
+    /// member's index within its group (`slot`).
     fn member_at(&self, purpose: Purpose, slot: Slot) -> MemberId {
         match purpose {
             Purpose::Device(member, _) => member,
@@ -210,8 +213,9 @@ impl Coordinator {
         }
     }
 
-    /// Records the commit sequence in a response, and returns any newer generation found in its block versions. That
-    /// fences us just like an explicit rejection (rule 5).
+    /// Records the device's commit count from a response, and returns any generation newer than ours found in its block
+    /// versions. Such a version proves that a newer holder has written, so it fences us just like an explicit rejection
+    /// (rule 5).
     fn newer_generation(&mut self, m: MemberId, message: &Message) -> Option<Generation> {
         let ours = self.cx.holder.generation;
         let member = &mut self.cx.members[m];

@@ -1,5 +1,5 @@
-//! Maintains the holder's current view table (the volume's snapshots and head), and distributes it to the devices
-//! (rules V8, V15 and V16).
+//! Maintains the holder's current view table (the list of the volume's snapshots and its writable head), and
+//! distributes it to the devices (rules V8, V15 and V16).
 //!
 //! A new table is sent immediately, ahead of every request that depends on it. All other updates are sent by
 //! `check_views`, which runs on a timer while work remains, so guest I/O bears no cost for them.
@@ -24,66 +24,77 @@ use crate::views::{View, ViewTable};
 pub(crate) struct ViewState {
     /// Snapshot and clone state as committed by meta.
     pub(crate) lineage: Lineage,
-    /// Cluster incarnation from which `lineage` was received.
+    /// Cluster incarnation (a number that increases with each metadata recovery) in which meta reported the snapshot
+    /// and clone state in `lineage`.
     incarnation: ClusterIncarnation,
-    /// The table in use: meta's view table, plus the view of any snapshot attempt in progress.
+    /// The list of the volume's snapshots and writable head that is in use: the one committed by meta, plus any
+    /// snapshot in progress.
     pub(crate) table: ViewTable,
-    /// Sequence number of the current table, as sent to devices.
+    /// Sequence number under which the current table of snapshots is sent to devices.
     pub(crate) number: TableNumber,
-    /// True if some device may have a table other than a new volume's initial one. If false, no table is sent.
+    /// True if some device may have a table of snapshots other than the empty one of a new volume. If false, the holder
+    /// need not send its table to the devices.
     is_needed: bool,
-    /// True while meta may reassign the table's dead spans (layers of deleted views) to the head at any moment. No
-    /// device may start joining meanwhile (rule V15).
+    /// True while meta may at any moment reassign the table's dead spans (version ranges of discarded history) to the
+    /// writable head. No device may start joining meanwhile, because it could still hold blocks of that history, which
+    /// would then reappear (rule V15).
     pub(crate) closes_spans: bool,
     /// The next change of the snapshot or clone state to request from meta.
     pub(super) amendment: Option<Amendment>,
-    /// Current backoff between runs of `check_views`.
+    /// Current backoff between calls of `check_views`, which polls the devices' progress with snapshot changes.
     pause: Duration,
-    /// Only for the planted bug `LateTable`: the head of the old table that the devices still have.
+    /// Only for the planted bug `LateTable`, which delays notifying devices of a snapshot: the layer number that the
+    /// devices still use for new writes.
     pub(crate) late_head: Option<Layer>,
 }
 
-/// Progress of delivering the current view table to a device, on the current connection.
+/// Progress of delivering the volume's current table of snapshots to a device, on the current connection.
 #[derive(Default)]
 pub(crate) struct ViewSync {
-    /// True if the device has the table, or will receive it before any later request.
+    /// True if the device has the current table of snapshots, or will receive it before any later request.
     is_sent: bool,
-    /// Number of `Views` requests in flight.
+    /// Number of `Views` requests, which carry the table of snapshots, in flight to the device.
     open: usize,
-    /// Per-group "synced through" versions (`Views::synced_through`) sent in the last `Views` request.
+    /// For each group, the version up to which the device's replica has every write, as sent to it in the last `Views`
+    /// request (`Views::synced_through`).
     pub(crate) marks: Vec<(GroupIndex, Version)>,
-    /// The response to the last `Views` request, once received.
+    /// The device's response to the last `Views` request (which carries the table of snapshots), once received.
     response: Option<Viewed>,
-    /// Table number under which a `Views` request from a closed connection may still reach the device.
+    /// Sequence number of a table of snapshots that was sent on a connection that has since closed, and may still reach
+    /// the device late. This number must not be used for the device again.
     stray_table: Option<TableNumber>,
 }
 
 impl ViewSync {
-    /// Returns true if the device has the table durably, and has removed all pages of deleted views.
+    /// Returns true if the device has stored the current table of snapshots durably, and has removed all index pages of
+    /// deleted snapshots.
     pub(crate) fn is_cleaned_up(&self) -> bool {
         self.response.as_ref().is_some_and(|response| !response.pages_left)
     }
 
-    /// Returns true if a durable checkpoint on the device includes `commit`.
+    /// Returns true if the device has reported a durable checkpoint of its store that includes its commit number
+    /// `commit`.
     pub(crate) fn has_checkpoint(&self, commit: CommitSeq) -> bool {
         self.response
             .as_ref()
             .is_some_and(|response| response.checkpointed >= commit)
     }
 
-    /// Marks the table as needing to be resent to the device.
+    /// Marks the table of snapshots as needing to be resent to the device.
     pub(super) fn forget(&mut self) {
         (self.is_sent, self.response) = (false, None);
     }
 }
 
 impl Context {
-    /// Returns the layer of the head, the view that receives writes.
+    /// Returns the layer number of the head, the volume's current writable state. New writes are tagged with this
+    /// number.
     pub(crate) fn head(&self) -> Layer {
         self.views.table.head()
     }
 
-    /// Returns true if `view` contains the blocks written in `layer`, unless they were overwritten since (rule V12).
+    /// Returns true if the snapshot or head `view` is the one numbered `layer` or descends from it, and so shows the
+    /// blocks written there unless they were overwritten since (rule V12).
     pub(crate) fn inherits(&self, view: Layer, layer: Layer) -> bool {
         view == layer || (self.views.table.descends_from(view, layer) && !self.limits.holders_of_one_layer())
     }
@@ -99,7 +110,8 @@ impl Context {
         self.views.lineage.flattens && self.views.lineage.origin_size.is_some()
     }
 
-    /// Schedules `check_views` with minimal delay, because devices or meta may need an update about the views.
+    /// Schedules `check_views` with minimal delay, because devices or meta may need an update about the volume's
+    /// snapshots.
     pub(crate) fn schedule_view_check(&mut self) {
         if self.views.is_needed && self.may_inform() {
             self.views.pause = VIEWS_PAUSE_MIN;
@@ -137,21 +149,23 @@ impl Coordinator {
         &self.cx.views.lineage
     }
 
-    /// Returns the revision of meta's view table if it is fully applied: every in-sync replica has it, is synced
-    /// through every cut, and has removed the pages of deleted views. Otherwise `None`.
+    /// Returns the revision of meta's table of snapshots if the devices have fully applied it: every in-sync replica
+    /// has the table, holds every snapshot completely, and has removed the index pages of deleted snapshots. Otherwise
+    /// `None`.
     pub fn applied_revision(&self) -> Option<TableRevision> {
         let views = &self.cx.views;
         let is_applied = !views.is_needed || self.groups.values().all(|group| group.has_applied_views(&self.cx));
         (is_applied && !self.attempts.is_open()).then(|| views.table.revision())
     }
 
-    /// Returns true if the volume still needs a holder for background work: a snapshot, distributing the view table, or
-    /// flattening.
+    /// Returns true if the volume still needs a holder for background work: taking a snapshot, applying snapshot
+    /// changes on the devices, or flattening (copying a clone's origin into it).
     pub fn has_background_work(&self) -> bool {
         self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens()
     }
 
-    /// Returns the progress of flattening: the number of origin bytes processed so far.
+    /// Returns the progress of flattening (copying a clone's origin snapshot into it): the number of origin bytes
+    /// processed so far.
     pub fn flattened_bytes(&self) -> u64 {
         self.groups.values().map(|group| group.flattened_blocks()).sum::<u64>() * BLOCK_BYTES as u64
     }
@@ -186,8 +200,8 @@ impl Coordinator {
         views.table.revision() < known.table.revision() || views.last_number < known.last_number
     }
 
-    /// Adopts meta's views, unless newer ones are already known. This may end the snapshot attempt in progress (rule
-    /// V17).
+    /// Adopts meta's record of the volume's snapshots, unless a newer one is already known. This may end the snapshot
+    /// attempt in progress (rule V17).
     pub(super) fn adopt_views(&mut self, mut views: VolumeViews) {
         if self.is_outdated(&views) {
             return;
@@ -215,15 +229,15 @@ impl Coordinator {
         self.switch_table(table);
     }
 
-    /// Stops serving until a new attachment replaces this one, because a metadata recovery produced views or groups
-    /// that don't match it. The new attachment compares the members (rule 66).
+    /// Stops serving until a new attachment replaces this one, because a metadata recovery produced snapshots or groups
+    /// that don't match this attachment's state. The new attachment compares the replicas again (rule 66).
     pub(super) fn leave_to_next_attachment(&mut self) {
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }
     }
 
-    /// Switches to `table` and sends it to the devices.
+    /// Makes `table` the current list of the volume's snapshots and writable head, and sends it to the devices.
     pub(super) fn switch_table(&mut self, table: ViewTable) {
         if table == self.cx.views.table {
             return;
@@ -247,7 +261,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the view table to all sealed devices under a new table number.
+    /// Sends the table of snapshots, under a new sequence number, to all devices that have recorded our generation.
     fn send_table_to_all(&mut self) {
         self.cx.views.number.0 += 1;
         self.cx.views.late_head = None;
@@ -258,10 +272,11 @@ impl Coordinator {
         }
     }
 
-    /// Sends the view table to a sealed device that lacks it (rule V8).
+    /// Sends the table of snapshots to a device that has recorded our generation and lacks the table (rule V8).
     ///
-    /// If a "synced through" mark from an old connection may still arrive, the table first gets a new number, so that
-    /// the device rejects that mark. Otherwise:
+    /// Each table comes with *marks*: per group, the version up to which the device's replica has every write. If a
+    /// mark from an old connection may still arrive, the table first gets a new sequence number, so that the device
+    /// rejects that mark. Otherwise:
     ///
     /// - A mark is still unread when the connection closes. The device rejoins with an empty replica. It then reads the
     ///   mark, and serves zeroes to snapshot readers.
@@ -313,7 +328,7 @@ impl Coordinator {
         self.cx.flattens() && self.groups.values().all(|group| group.is_filled())
     }
 
-    /// Handles a device's confirmation that it has stored view table `number` durably.
+    /// Handles a device's confirmation that it has durably stored the table of snapshots with sequence number `number`.
     pub(super) fn handle_viewed(&mut self, m: MemberId, number: TableNumber, response: Viewed) {
         let member = &mut self.cx.members[m];
         member.saw_commit(response.commit);
@@ -323,7 +338,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a `Views` request for table `number` that was rejected or will get no response.
+    /// Handles a `Views` request that was rejected or will get no response, by arranging to resend the table of
+    /// snapshots. `number` is the sequence number of the table that the request carried.
     pub(super) fn views_lost(&mut self, m: MemberId, number: TableNumber, failure: ReadFailure) {
         let viewing = &mut self.cx.members[m].view_sync;
         viewing.open -= 1;
@@ -337,8 +353,8 @@ impl Coordinator {
         self.cx.arm_member(m);
     }
 
-    /// Handles a device's rejection of a request for a view table mismatch. Returns true if the device lacks the
-    /// current table.
+    /// Handles a device's rejection of a request that did not match the device's table of snapshots. Returns true if
+    /// the device lacks the current table.
     pub(super) fn handle_table_mismatch(&mut self, m: MemberId) -> bool {
         // After a metadata recovery, meta may not know that an earlier holder sent tables.
         self.cx.views.is_needed = true;
@@ -346,8 +362,8 @@ impl Coordinator {
         !self.cx.members[m].view_sync.is_sent
     }
 
-    /// Periodic view maintenance: sends devices their "synced through" marks, polls their progress, and chooses the
-    /// next change to propose to meta.
+    /// Periodic snapshot maintenance: notifies each device of the version up to which its replicas are complete, polls
+    /// its cleanup of deleted snapshots, and chooses the next change of the snapshot or clone state to propose to meta.
     pub(super) fn check_views(&mut self) {
         if !self.cx.may_inform() {
             return;
@@ -402,7 +418,7 @@ impl Coordinator {
     }
 }
 
-/// Returns true if `table` can be derived from `earlier` by deleting views alone.
+/// Returns true if the snapshot table `table` can be derived from `earlier` by deleting snapshots alone.
 fn follows(table: &ViewTable, earlier: &ViewTable) -> bool {
     let was_there = |view: &View| earlier.view(view.layer).is_some_and(|old| old.cut == view.cut);
     table.views().iter().all(was_there)

@@ -18,16 +18,18 @@ use crate::replication::attachment::context::Context;
 use crate::replication::limits::{BLANK_AHEAD_CHUNKS, BLANK_RUNS_MAX};
 use crate::units::BlockRange;
 
-/// Placeholder layer for all cursors in this file. It stands for the head, whose number may change while a check is in
-/// flight.
+/// Placeholder layer number for all block list positions in this file. They all refer to the volume's writable state,
+/// whose real layer number changes if a snapshot is taken while a check is in flight.
 const LAYER: Layer = Layer(0);
 
 /// Extra state of a read that checks whether its blocks are blank (absent or zero).
 #[derive(Clone, Copy)]
 pub(super) struct BlankCheck {
-    /// The group's next write number at the time the read started.
+    /// The group's next write sequence number at the time the check started. If it has changed since, a write has
+    /// intervened and the result can't be reused.
     next_seq: u64,
-    /// Members whose list request also covers the following chunks.
+    /// Members that were asked to list the following chunks as well, so that later checks for zeroes can be answered
+    /// from the cache.
     ahead: SlotMask,
 }
 
@@ -43,12 +45,14 @@ impl BlankCheck {
 /// Cached result of the last check that found a range of the group's blocks blank (absent or zero).
 pub(super) struct BlankCache {
     blocks: Range<Cursor>,
-    /// The cached result is valid until a write uses this write number.
+    /// The group's next write sequence number when the blocks were checked. The cached result is valid only until a
+    /// write uses this number.
     next_seq: u64,
 }
 
 impl Group {
-    /// Continues a blank check: completes it from the cached result if possible, otherwise queries one more member.
+    /// Continues checking whether the blocks of `read` already read as zeroes: completes the check from the cached
+    /// result if possible, otherwise queries one more member.
     pub(super) fn query_blank(&mut self, cx: &mut Context, read: u64) {
         let range = self.io.reads[&read].range;
         let queried = self.io.reads[&read].queried;
@@ -99,7 +103,8 @@ impl Group {
         );
     }
 
-    /// Completes a blank check from the first page of a member's block list.
+    /// Completes the check whether the blocks of `read` already read as zeroes, using the first page of a member's
+    /// block list.
     pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let state = &self.io.reads[&read];
         let range = state.range;
@@ -113,7 +118,8 @@ impl Group {
         self.end_blank(cx, read, is_blank);
     }
 
-    /// Completes a blank check. Only a positive result must wait for members to confirm our generation.
+    /// Completes the check whether the blocks of `read` already read as zeroes. A positive result counts as a read, so
+    /// it must wait for members to confirm that no newer holder exists; a negative one need not.
     pub(super) fn end_blank(&mut self, cx: &mut Context, read: u64, is_blank: bool) {
         let result = Ok(Outcome::Blank(is_blank));
         if is_blank {
@@ -133,8 +139,8 @@ fn start_of(layer: Layer, range: BlockRange) -> Cursor {
     }
 }
 
-/// Returns the end position of the list request for a blank check, extended over the following chunks if `looks_ahead`
-/// is set.
+/// Returns the position at which to end the block listing that checks whether `range` reads as zeroes. If `looks_ahead`
+/// is set, the listing extends over the following chunks.
 fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) -> Cursor {
     if !looks_ahead {
         return Cursor::after(layer, &range);
@@ -143,7 +149,8 @@ fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) ->
     Cursor::after(layer, &BlockRange::full_chunk(ChunkIndex(range.chunk().0 + chunks)))
 }
 
-/// Returns the first position that `page` does not prove to be blank, at most `requested_until`.
+/// Returns the first position at which `page`, a member's block list, does not prove the block to be absent or zero; at
+/// most `requested_until`.
 fn blank_until(page: &Collected, requested_until: Cursor) -> Cursor {
     let others = page.runs.iter().enumerate().filter(|(count, run)| {
         *count >= BLANK_RUNS_MAX || !matches!(run.state.content, Content::Absent | Content::Zero)

@@ -30,10 +30,12 @@ pub(super) struct Change {
     pub(super) since: RequestId,
 }
 
-/// Progress of a configuration change. The new quorum is required from the first step on.
+/// Progress of a change to a group's membership. At every step, writes need a quorum of both the old and the new
+/// in-sync set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Planned but not yet proposed to meta, because rule 19 or 32 is not satisfied yet. Can still be abandoned.
+    /// Planned but not yet proposed to meta, and can still be abandoned. The change waits until enough of the new
+    /// members have every acknowledged write (rule 19) and are known to be alive (rule 32).
     Planned,
     /// Proposed to meta; the response is outstanding.
     Proposed,
@@ -103,7 +105,8 @@ impl Group {
         }
     }
 
-    /// Returns true if the planned configuration change may now be proposed to meta (rules 19 and 32).
+    /// Returns true if the planned configuration change may now be proposed to meta: enough of the new in-sync members
+    /// have every acknowledged write (rule 19) and are known to be alive (rule 32).
     pub(crate) fn is_ready(&self, cx: &Context) -> bool {
         let Some(change) = self.change.filter(|change| change.step == Step::Planned) else {
             return false;
@@ -220,7 +223,8 @@ impl Group {
         }
     }
 
-    /// Resumes the work that was waiting for a recent response from meta.
+    /// Resumes membership changes and the replica comparison, which take some steps only if meta has responded
+    /// recently.
     pub(crate) fn resume_after_meta(&mut self, cx: &mut Context) {
         self.reconsider(cx);
         if self.phase.is_comparing() {
@@ -317,9 +321,9 @@ impl Group {
         self.schedule_health_check(cx);
     }
 
-    /// Assigns a slot to `device`, and adds the device to the attachment if it is new. `config` is the group's current
-    /// or next configuration. If all slots are taken, reuses that of a device not listed in `config`. Only a stale
-    /// device may end up without a slot.
+    /// Assigns a slot (per-group member number) to `device`, and adds the device to the attachment if it is new.
+    /// `config` is the group's current or next configuration. If all slots are taken, reuses that of a device not
+    /// listed in `config`. Only a stale (ejected) device may end up without a slot.
     pub(super) fn place_device(&mut self, cx: &mut Context, device: DeviceId, config: &GroupConfig) {
         let m = cx.members.add(device, cx.now);
         cx.members[m].named_in = Some(Box::new((self.index, config.clone())));
@@ -345,7 +349,8 @@ impl Group {
         cx.members[m].groups.push((self.index, slot));
     }
 
-    /// Asserts that nothing refers to `slot`, before it is reused for another device.
+    /// Asserts that no member set or write refers to the per-group member number `slot`, before it is reused for
+    /// another device.
     fn check_unused(&self, slot: Slot) {
         assert!(
             !self.writers().or(self.confirmers()).contains(slot),

@@ -22,14 +22,17 @@ use crate::replication::limits::{EARLY_REPAIRS_MIN, HANG_MAX};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// State of a running comparison of the block versions on a group's sealed members.
+/// State of a running comparison of the block versions on a group's replicas, by which a new holder finds and repairs
+/// their differences.
 pub(super) struct Comparison {
     /// Distinguishes responses to this comparison from responses to an earlier one.
     pub(super) id: u64,
-    /// The members being compared: at least a seal quorum, `S(I)`, of the in-sync set.
+    /// The members being compared. They are a large enough part of the in-sync set to overlap every write quorum, so
+    /// together they have every acknowledged write.
     slots: Vec<Slot>,
-    /// All compared members hold every version up to this one, so they list only newer or damaged blocks (rule 30).
-    /// Only blocks copied by flattening may be missing, while the clone's origin still provides them.
+    /// All compared members hold every version up to this one, so they list only newer or damaged blocks (rule 30). The
+    /// exception is blocks copied into a clone from its origin snapshot: these may be missing, because the origin still
+    /// provides them.
     above: Version,
     /// Last version assigned before the comparison started. Writes with higher versions started after it.
     cut: Version,
@@ -58,7 +61,7 @@ impl Comparison {
     }
 }
 
-/// Returns true if the comparison with id `comparison` must wait for the response to the request `next_request`.
+/// Returns true if the replica comparison with id `comparison` must wait for the response to a request of kind `query`.
 fn blocks_comparison(query: GroupQuery, comparison: u64) -> bool {
     match query {
         GroupQuery::Reconcile { id } => id == comparison,
@@ -68,7 +71,8 @@ fn blocks_comparison(query: GroupQuery, comparison: u64) -> bool {
 }
 
 impl Group {
-    /// Starts comparing the replicas of `participants`, which must be sealed and joined and form a seal quorum.
+    /// Starts comparing the replicas of `participants`. These members must have joined the group under our generation,
+    /// and be enough to overlap every write quorum.
     pub(super) fn start_reconcile(&mut self, cx: &mut Context, participants: SlotMask) {
         let joined = self.joined().and(self.in_sync);
         assert_eq!(
@@ -122,8 +126,9 @@ impl Group {
         cx.timers.set(Timer::Timeout(self.index), at);
     }
 
-    /// Skips members that have made no progress in the comparison for a long time while the others respond (rule 31). A
-    /// stuck device or frozen host must not block the volume (promise 4), even if its connection stays open.
+    /// Excludes from the replica comparison the members that have made no progress for a long time while the others
+    /// respond (rule 31). A stuck device or frozen host must not block the volume (promise 4), even if its connection
+    /// stays open.
     pub(super) fn skip_stalled(&mut self, cx: &mut Context) {
         let Some(reconcile) = self.phase.comparison() else {
             return;
@@ -170,8 +175,9 @@ impl Group {
         }
     }
 
-    /// Returns the time for which a member has made no progress on a request sent at `at`. Its other work for this
-    /// attachment counts as progress (rule 73), but only up to `HANG_MAX`, because a single sector may hang.
+    /// Returns the time for which a member has made no progress on a request sent at `at`. Completing other requests of
+    /// this attachment counts as progress (rule 73), but only for up to `HANG_MAX`, because one request may hang on a
+    /// bad sector while the others succeed.
     pub(super) fn unresponsive_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
         match cx.waited(at) {
             waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
@@ -211,7 +217,8 @@ impl Group {
         true
     }
 
-    /// Returns the minimum number of members that must be compared before the others can be ejected.
+    /// Returns the minimum number of members that must take part in the replica comparison at attach, so that the
+    /// absent ones can be ejected.
     pub(super) fn compared_min(&self, cx: &Context) -> usize {
         let settings = &cx.settings;
         let in_sync = self.in_sync.len();
@@ -221,7 +228,7 @@ impl Group {
             .max(settings.quorums.in_sync_min().min(in_sync))
     }
 
-    /// Excludes a member from the next comparison, and logs that.
+    /// Excludes a member from the next replica comparison, and logs that.
     fn skip(&mut self, cx: &mut Context, slot: Slot, why: SkipReason) {
         let replica = &mut self.replicas[slot];
         replica.skipped = Some(why);
@@ -230,7 +237,8 @@ impl Group {
         cx.notice(Notice::Skipped { group, device });
     }
 
-    /// Handles any response from a member: if it was skipped as unresponsive, it is included in the comparison again.
+    /// Handles any response from a member: if it was excluded from the replica comparison as unresponsive, it is
+    /// included again.
     pub(crate) fn note_response(&mut self, cx: &mut Context, slot: Slot) {
         let skipped = &mut self.replicas[slot].skipped;
         if skipped.take_if(|why| *why == SkipReason::Unresponsive).is_some() {
@@ -296,8 +304,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Advances the comparison, pausing for copies while a dirty map is full. At the end, either serves the group or
-    /// plans to eject the members that were not compared.
+    /// Advances the replica comparison, pausing for copies while a member's dirty map (the set of blocks it lacks) is
+    /// full. At the end, either starts normal I/O or plans to eject the members that were not compared.
     pub(super) fn advance_reconcile(&mut self, cx: &mut Context) {
         let has_room = |group: &Group, participants: SlotMask| {
             participants.iter().all(|slot| group.replicas[slot].dirty.has_room())
@@ -367,8 +375,9 @@ impl Group {
         }
     }
 
-    /// Records that no member can read `version` of these blocks. Allows for a write during the comparison having
-    /// replaced it since the members were listed.
+    /// Records that no member can read `version` of the blocks in `range`. If guests have written during the replica
+    /// comparison, the loss is only presumed, because a write may have replaced the blocks since the members listed
+    /// them.
     pub(super) fn note_lost(&mut self, cx: &Context, layer: Layer, range: BlockRange, version: Version) {
         let before_writes = Version::new(cx.holder.generation, Seq::default());
         match self.has_written_early() {
@@ -377,14 +386,14 @@ impl Group {
         }
     }
 
-    /// Returns true if any write has been in flight during the current comparison.
+    /// Returns true if any write has been in flight during the current replica comparison.
     pub(super) fn has_written_early(&self) -> bool {
         let has_written = |it: &Comparison| it.had_open_writes || it.cut.seq().get() + 1 < self.next_seq;
         self.phase.comparison().is_some_and(has_written)
     }
 
-    /// Finishes the comparison once `participants` are equal: serves the group, restarts with members that arrived
-    /// late, or plans to eject the rest.
+    /// Finishes the replica comparison once `participants` hold identical block versions: starts normal I/O, restarts
+    /// to include members that arrived late, or plans to eject the members that were not compared.
     fn reconciled(&mut self, cx: &mut Context, participants: SlotMask) {
         if self.in_sync == participants {
             if self.change.is_none() {
@@ -404,8 +413,8 @@ impl Group {
         self.update_phase(cx);
     }
 
-    /// Returns the new in-sync set that excludes the members that were not compared. `None` if all were compared, or
-    /// until the copies among the compared members are durable (rule 10).
+    /// Returns the in-sync set that results from ejecting the members that were absent from the replica comparison.
+    /// `None` if none was absent, or until the compared members have durably received the blocks they lacked (rule 10).
     pub(super) fn reconciled_in_sync(&self, cx: &Context) -> Option<SlotMask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.merged)?;
         let participants = reconcile.participants();
@@ -415,8 +424,8 @@ impl Group {
         (equal && enough && participants != self.in_sync).then_some(participants)
     }
 
-    /// Aborts the comparison because a member or one of its responses was lost. It restarts once enough members are
-    /// available.
+    /// Aborts the replica comparison because a member or one of its responses was lost. It restarts once enough members
+    /// are available.
     pub(super) fn reconcile_lost(&mut self, cx: &mut Context) {
         if !self.phase.is_comparing() {
             return;

@@ -8,13 +8,15 @@ use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
 
 impl Group {
-    /// Returns true if enough members have confirmed our generation for a read that started at request id `began`.
+    /// Returns true if enough members have confirmed that no newer holder existed when a read started, so that its
+    /// result may be returned. `began` is the next request id at that moment.
     pub(super) fn is_read_confirmed(&self, cx: &Context, began: RequestId) -> bool {
         let vouches = |member: &Member, _: Slot| member.confirms_generation(cx.now, began);
         cx.limits.unconfirmed_read() || self.is_confirmed(cx, vouches)
     }
 
-    /// Returns true if the members that satisfy `holds` form a quorum for confirming a read (rule 17).
+    /// Returns true if the members that satisfy `holds` are enough to confirm, for a read, that no newer holder exists
+    /// (rule 17).
     fn is_confirmed(&self, cx: &Context, holds: impl Fn(&Member, Slot) -> bool) -> bool {
         let member = |slot: Slot| &cx.members[self.replicas[slot].member];
         let vouching = self.confirmers().iter().filter(|slot| holds(member(*slot), *slot));
@@ -38,8 +40,8 @@ impl Group {
         }
     }
 
-    /// Sends any needed `Confirm` requests in parallel with a read to member `queried`, so that the read need not wait
-    /// for them afterwards.
+    /// Sends any `Confirm` requests (checks that no newer holder exists) that a read needs, in parallel with the read
+    /// to member `queried`, so that the read need not wait for them afterwards.
     pub(super) fn request_confirms_early(&mut self, cx: &mut Context, began: RequestId, queried: Slot) {
         let vouches = |member: &Member, slot: Slot| slot == queried || member.has_grant(cx.now);
         if !self.is_confirmed(cx, vouches) {
@@ -47,7 +49,7 @@ impl Group {
         }
     }
 
-    /// Renews read grants that are about to expire. Called after each read.
+    /// Renews the members' read leases that are about to expire. Called after each read.
     pub(super) fn renew_grants(&mut self, cx: &mut Context) {
         let soon = cx.now + cx.limits.grant_trusted / 4;
         if self.is_confirmed(cx, |member, _| member.has_grant(soon)) {

@@ -1,5 +1,6 @@
-//! Combines read responses from several members into content that is rewritten under a new version: for a write-back
-//! (rule 70), or to undo a write that failed for lack of space (rule 40).
+//! Combines read responses from several members into content that is rewritten under a new version: to make a read's
+//! result final while the replicas may still disagree (rule 70), or to undo a write that failed for lack of space (rule
+//! 40).
 
 use bytes::Bytes;
 
@@ -88,10 +89,11 @@ fn outcome(blocks: &[NewestBlock]) -> ReadOutcome {
     }
 }
 
-/// Content to rewrite, as runs of blocks with one write per run. `None` marks a run that was never written.
+/// Existing block content that is to be written again under a new version, as extents with one write each. `None` marks
+/// an extent that was never written.
 ///
-/// In a clone, such a run is read from the origin first. Writing a discard would be wrong, because flattening would
-/// leave the blocks absent.
+/// In a clone, such an extent is first read from the origin snapshot. Rewriting it as a discard would be wrong, because
+/// the later copy of the origin into the clone (flattening) would then leave the blocks absent.
 #[derive(Default)]
 pub(super) struct OldContent {
     parts: Vec<(BlockRange, Option<WriteData>)>,
@@ -130,14 +132,15 @@ impl OldContent {
         self.parts.is_empty()
     }
 
-    /// Returns the next range that must be read from the clone's origin, if any.
+    /// Returns the next never-written range whose content must be read from the clone's origin snapshot before it can
+    /// be rewritten, if any.
     pub(super) fn next_origin_range(&self, cx: &Context) -> Option<BlockRange> {
         let mut unwritten = self.parts.iter().filter(|(_, data)| data.is_none());
         unwritten.find_map(|(range, _)| within_origin(cx, *range))
     }
 
-    /// Fills in `blocks` read from the clone's origin, which cover a prefix of a range returned by
-    /// [wanted](Self::next_origin_range).
+    /// Fills in `blocks` read from the clone's origin snapshot. They cover a prefix of `wanted`, a range returned by
+    /// [`next_origin_range`](Self::next_origin_range).
     pub(super) fn take_origin(&mut self, wanted: BlockRange, blocks: OriginBlocks) {
         let place = self.parts.iter().position(|(part, _)| part.overlaps(&wanted));
         let (part, _) = self.parts.swap_remove(place.expect("it was wanted"));

@@ -6,11 +6,11 @@ use crate::ids::{ChunkIndex, Layer};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-/// A set of blocks, stored as runs, so that scattered writes cost the same on a volume of any size. It always contains
-/// every inserted block; at the run limit it over-approximates by adding entire chunks.
+/// A set of blocks, stored as extents, so that scattered writes cost the same on a volume of any size. It always
+/// contains every inserted block; once it has `runs_max` extents, it over-approximates by adding entire chunks.
 #[derive(Clone, Debug)]
 pub(super) struct DirtyMap {
-    /// Maps the start of each run to its exclusive end. Runs neither overlap nor touch.
+    /// Maps the start of each extent to its exclusive end. Extents neither overlap nor touch.
     runs: BTreeMap<(ChunkIndex, Layer, u32), u32>,
     runs_max: usize,
     blocks: u64,
@@ -34,13 +34,13 @@ impl DirtyMap {
         self.blocks
     }
 
-    /// Returns true if the run limit is reached, so that further inserts may add entire chunks.
+    /// Returns true if the set has its maximum number of extents, so that further inserts may add entire chunks.
     pub(super) fn is_full(&self) -> bool {
         self.runs.len() >= self.runs_max
     }
 
-    /// Returns true if a comparison may add more runs. Most of the capacity is reserved for writes that the member
-    /// misses in the meantime.
+    /// Returns true if a replica comparison may add more extents to this set of a member's missing blocks. Most of the
+    /// capacity is reserved for writes that the member misses in the meantime.
     pub(super) fn has_room(&self) -> bool {
         self.runs.len() < self.runs_max.div_ceil(32)
     }
@@ -58,8 +58,9 @@ impl DirtyMap {
         }
     }
 
-    /// Reinserts blocks that were [taken](Self::take), ignoring the run limit. If they were widened to an entire chunk,
-    /// the cycle of taking and reinserting might never end.
+    /// Reinserts blocks that were [taken](Self::take) out for a copy, ignoring the limit on the number of extents. If
+    /// they were widened to an entire chunk, as an insert does at the limit, the cycle of taking and reinserting might
+    /// never end.
     pub(super) fn put_back(&mut self, layer: Layer, range: BlockRange) {
         let mut start = range.start();
         let mut end = range.end();
@@ -70,7 +71,8 @@ impl DirtyMap {
         self.add_run((range.chunk(), layer, start), end);
     }
 
-    /// Removes blocks, unless that would split a run while the map is at its run limit.
+    /// Removes blocks from the set, unless that would split an extent while the set already has its maximum number of
+    /// extents.
     pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {
         let is_split = |(start, end)| start < range.start() && range.end() < end;
         if !(self.is_full() && self.overlapping(layer, range).any(is_split)) {
@@ -78,7 +80,8 @@ impl DirtyMap {
         }
     }
 
-    /// Removes blocks, ignoring the run limit. The caller must bound how much it has taken at a time.
+    /// Removes blocks from the set, even if splitting an extent exceeds the limit on their number. The caller must
+    /// bound how much it has taken at a time.
     pub(super) fn take(&mut self, layer: Layer, range: BlockRange) {
         let chunk = range.chunk();
         while let Some((start, end)) = { self.overlapping(layer, range).next() } {
@@ -88,7 +91,8 @@ impl DirtyMap {
         }
     }
 
-    /// Moves each layer's blocks to the layer that `to` returns, or drops them if it returns `None`.
+    /// Reassigns the blocks recorded under each layer (snapshot or head) to the layer that `to` returns, or drops them
+    /// if it returns `None`.
     pub(super) fn move_layers(&mut self, to: impl Fn(Layer) -> Option<Layer>) {
         self.blocks = 0;
         for ((chunk, layer, start), end) in std::mem::take(&mut self.runs) {
@@ -98,12 +102,12 @@ impl DirtyMap {
         }
     }
 
-    /// Iterates over the layer of every run; a layer may appear repeatedly.
+    /// Iterates over the layer number (snapshot or head) of every extent in the set; a number may appear repeatedly.
     pub(super) fn layers(&self) -> impl Iterator<Item = Layer> {
         self.runs.keys().map(|(_, layer, _)| *layer)
     }
 
-    /// Iterates over the distinct layers that have blocks in `chunk`.
+    /// Iterates over the distinct layer numbers (snapshots or head) under which the set has blocks of `chunk`.
     pub(super) fn layers_of(&self, chunk: ChunkIndex) -> impl Iterator<Item = Layer> {
         let first_from = move |key| {
             let ((found, layer, _), _) = self.runs.range(key..).next()?;
@@ -114,7 +118,7 @@ impl DirtyMap {
         })
     }
 
-    /// Returns true if the set has a block of `range` in any layer that satisfies `matches_key`.
+    /// Returns true if the set has a block of `range` in any layer (snapshot or head) that satisfies `is_meant`.
     pub(super) fn intersects_any(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.is_empty()
             && self
@@ -134,7 +138,7 @@ impl DirtyMap {
         }
     }
 
-    /// Returns the first run at or after the given position, truncated to `max` blocks.
+    /// Returns the first extent at or after the given position, truncated to `max` blocks.
     pub(super) fn run_from(
         &self,
         chunk: ChunkIndex,
@@ -149,7 +153,7 @@ impl DirtyMap {
         BlockRange::new(chunk, start, max.min(end - start)).map(|range| (layer, range))
     }
 
-    /// Iterates over the start and end of each run that overlaps or is adjacent to `range`, in reverse order.
+    /// Iterates over the start and end of each extent that overlaps or is adjacent to `range`, in reverse order.
     fn touching(&self, layer: Layer, range: BlockRange) -> impl Iterator<Item = (u32, u32)> {
         let chunk = range.chunk();
         let runs = self.runs.range((chunk, layer, 0)..=(chunk, layer, range.end())).rev();
@@ -162,7 +166,7 @@ impl DirtyMap {
             .filter(move |(start, end)| *start < range.end() && *end > range.start())
     }
 
-    /// Adds a run, unless it is empty.
+    /// Adds an extent to the set, unless the extent is empty.
     fn add_run(&mut self, key @ (_, _, start): (ChunkIndex, Layer, u32), end: u32) {
         if start < end {
             self.runs.insert(key, end);

@@ -32,25 +32,28 @@ use crate::units::BlockRange;
 /// A group's early reads (those running before its replica comparison has finished) and deferred operations.
 #[derive(Default)]
 pub(super) struct EarlyIo {
-    /// In-flight early reads, by read number. They never overlap, because each might write back different content.
+    /// In-flight reads that started before the group's replica comparison finished, by read number. They never overlap,
+    /// because each may rewrite its blocks, and two could write different content.
     reads: BTreeMap<u64, EarlyRead>,
-    /// Operations that could not run before the comparison finished. They are retried after a pause.
+    /// Operations that could not run before the group's replica comparison finished. They are retried after a pause.
     deferred: VecDeque<(OpToken, Operation)>,
 }
 
 impl EarlyIo {
-    /// Returns the number of early reads and deferred operations.
+    /// Returns the number of reads running during the replica comparison, plus the operations deferred until it has
+    /// finished.
     pub(super) fn len(&self) -> usize {
         self.reads.len() + self.deferred.len()
     }
 
-    /// Returns true if an in-flight early read overlaps `range`. No other operation may start on these blocks
-    /// meanwhile.
+    /// Returns true if a read that started during the replica comparison is in flight and overlaps `range`. Such a read
+    /// may rewrite its blocks, so no other operation may start on them meanwhile.
     pub(super) fn overlaps(&self, range: BlockRange) -> bool {
         self.reads.values().any(|read| read.range.overlaps(&range))
     }
 
-    /// Consumes the state and yields the tokens of all early reads and deferred operations.
+    /// Consumes the state and yields the tokens of all its operations: the reads running during the replica comparison,
+    /// and those deferred until it has finished.
     pub(super) fn into_ops(self) -> impl Iterator<Item = OpToken> {
         let reads = self.reads.into_values().map(|read| read.op);
         reads.chain(self.deferred.into_iter().map(|(op, _)| op))
@@ -76,14 +79,16 @@ struct EarlyRead {
 enum Stage {
     /// Waiting for the members' read responses.
     Reading,
-    /// Reading this range from the clone's origin, to complete the content for the write-back.
+    /// The read must rewrite blocks that the clone has never written, and is first reading this range of them from the
+    /// clone's origin snapshot.
     Origin(OriginRead, BlockRange, OldContent),
-    /// Writing back; `left` writes are not acknowledged yet.
+    /// The read is rewriting blocks on which the replicas may disagree; `left` writes are not acknowledged yet.
     Writing { left: usize },
 }
 
 impl Group {
-    /// Schedules early I/O to start no later than `at`, even if the replicas are not equal by then.
+    /// Schedules guest I/O to start no later than `at`, even if the comparison of the group's replicas has not finished
+    /// by then.
     pub(super) fn serve_early_from(&mut self, cx: &mut Context, at: Time) {
         if self.startup.early_at.is_none_or(|known| at < known) && !cx.limits.no_early_io() {
             self.startup.early_at = Some(at);
@@ -91,7 +96,8 @@ impl Group {
         }
     }
 
-    /// Returns true if operations may start now as early I/O, although the group is not served yet.
+    /// Returns true if guest operations may start now, although the comparison of the group's replicas has not
+    /// finished.
     fn is_early(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Waiting | Phase::Comparing(_))
             && self.startup.early_at.is_some_and(|at| at <= cx.now)
@@ -99,28 +105,29 @@ impl Group {
             && self.is_write_quorum(&cx.settings, self.joined().and(self.informed))
     }
 
-    /// Returns true if a caller is blocked until the group is served, assuming that the members in `unresponsive` never
-    /// respond. If not, these members get a longer timeout (rule 73).
+    /// Returns true if a guest or snapshot request would be blocked until the replica comparison finishes, assuming
+    /// that the members in `unresponsive` never respond. If not, these members get a longer timeout (rule 73).
     pub(super) fn is_awaited(&self, cx: &Context, unresponsive: SlotMask) -> bool {
         let can_write = self.is_write_quorum(&cx.settings, self.joined().minus(unresponsive));
         self.startup.is_awaited || (self.is_busy() && !can_write) || cx.limits.impatient()
     }
 
-    /// Records that a snapshot, rollback or snapshot reader is waiting for the group to be served, which shortens the
-    /// timeouts for missing members.
+    /// Records that a snapshot, rollback or snapshot reader is waiting for the group's replica comparison to finish,
+    /// which shortens the timeouts for missing members.
     pub(crate) fn shorten_waits(&mut self) {
         self.startup.is_awaited |= !self.phase.is_serving();
     }
 
-    /// Handles the early I/O timer: re-evaluates early reads that timed out or can query another member, and starts
-    /// early I/O if it is due.
+    /// Handles the timer for I/O during the replica comparison: re-evaluates reads that timed out or can query another
+    /// member, and starts queued I/O once its wait is over.
     pub(crate) fn handle_early_timer(&mut self, cx: &mut Context) {
         let reads: Vec<u64> = self.io.early.reads.keys().copied().collect();
         reads.into_iter().for_each(|read| self.decide_early(cx, read));
         self.touch(cx);
     }
 
-    /// Starts all queued operations that can run now, normally or as early I/O.
+    /// Starts all queued operations that can run now, whether the group's replica comparison has finished or is still
+    /// running.
     pub(super) fn advance_early(&mut self, cx: &mut Context) {
         if self.io.queued.is_empty() {
             return;
@@ -145,9 +152,9 @@ impl Group {
         }
     }
 
-    /// Returns true if another early data write may start. While a member is missing, a write that a full member
-    /// rejects can't be undone; the comparison must copy it there using that device's small reserve. The number of
-    /// unacknowledged blocks is therefore limited.
+    /// Returns true if another data write may start before the replica comparison has finished. While a member is
+    /// missing, a write that a full member rejects can't be undone; the comparison must copy it there, using that
+    /// device's small reserve of free space. The number of blocks in unacknowledged writes is therefore limited.
     fn takes_early_data(&self) -> bool {
         let open = || self.io.open_writes.iter().map(|range| range.count()).sum::<u32>();
         self.witnesses() == self.in_sync || open() < EARLY_WRITE_BLOCKS_MAX
@@ -193,13 +200,15 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Moves the deferred operations back into the queue.
+    /// Moves the operations that were deferred during the replica comparison back into the group's queue, to be
+    /// retried.
     pub(super) fn queue_deferred(&mut self) {
         self.io.queued.append(&mut self.io.early.deferred);
     }
 
-    /// Requeues the early reads that have not started a write-back. Their responses came from a different member set,
-    /// or may be newer than the versions chosen by the comparison.
+    /// Requeues the reads that started during the replica comparison and have not begun rewriting their blocks. The
+    /// responses they have collected may come from an outdated member set, or be newer than the versions chosen by the
+    /// comparison.
     pub(super) fn queue_early_reads(&mut self) {
         self.io.early.reads.retain(|_, read| {
             let is_writing = matches!(read.stage, Stage::Writing { .. });
@@ -257,7 +266,8 @@ impl Group {
         self.send(cx, to, Class::Guest, message, GroupQuery::EarlyRead { read });
     }
 
-    /// Handles a member's response to an early read. `response` is `None` if it rejected the read or will not respond.
+    /// Handles a member's response to a read issued during the replica comparison. `response` is `None` if the member
+    /// rejected the read or will not respond.
     pub(super) fn handle_early_response(
         &mut self,
         cx: &mut Context,
@@ -284,8 +294,8 @@ impl Group {
         self.decide_early(cx, read);
     }
 
-    /// Advances an early read once all queried members have responded or timed out: completes it, queries more members,
-    /// or defers it.
+    /// Advances a read issued during the replica comparison, once all queried members have responded or timed out:
+    /// completes it, queries more members, or defers it.
     fn decide_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get(&read);
         let Some(state) = state.filter(|state| matches!(state.stage, Stage::Reading)) else {
@@ -316,8 +326,9 @@ impl Group {
         }
     }
 
-    /// Completes an early read with the newest versions, provided that no later holder could find different ones.
-    /// Otherwise writes them back first (rule 70).
+    /// Completes a read issued during the replica comparison with the newest versions received, provided that no later
+    /// holder could find different ones. Otherwise first rewrites these blocks on a quorum, which makes the result
+    /// final (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
         if state.merged.has_damage() {
@@ -338,7 +349,8 @@ impl Group {
         }
     }
 
-    /// Starts the write-back of an early read, first reading any missing part of `content` from the clone's origin.
+    /// Starts rewriting `content` on a quorum, to make the result of a read issued during the replica comparison final.
+    /// In a clone, first reads any never-written part of `content` from the origin snapshot.
     fn write_back(&mut self, cx: &mut Context, read: u64, content: OldContent) {
         if self.has_full_member(cx) || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
@@ -362,14 +374,16 @@ impl Group {
         }
     }
 
-    /// Returns the early read that issued the origin read `queried`, if any.
+    /// Returns the number of the guest read, issued during the replica comparison, that is waiting for `origin_read`, a
+    /// read from the clone's origin snapshot. `None` if there is no such read.
     pub(super) fn early_read_for_origin(&self, origin_read: OriginRead) -> Option<u64> {
         let is_requester = |state: &EarlyRead| matches!(state.stage, Stage::Origin(own, ..) if own == origin_read);
         let mut reads = self.io.early.reads.iter();
         reads.find(|(_, state)| is_requester(state)).map(|(read, _)| *read)
     }
 
-    /// Continues an early read's write-back with the blocks read from the clone's origin.
+    /// Supplies `blocks` from the clone's origin snapshot to a read issued during the replica comparison, which needs
+    /// them to rewrite its range. Defers the read if `blocks` is `None`.
     pub(super) fn early_origin_read(&mut self, cx: &mut Context, read: u64, blocks: Option<OriginBlocks>) {
         let state = self.io.early.reads.get_mut(&read).expect("the caller has it");
         match (std::mem::replace(&mut state.stage, Stage::Reading), blocks) {
@@ -381,7 +395,8 @@ impl Group {
         }
     }
 
-    /// Handles the acknowledgement of one write of a write-back, and completes the early read after the last one.
+    /// Handles the acknowledgement of one of the writes by which a read, issued during the replica comparison, makes
+    /// its result final. Completes the read after the last one.
     pub(super) fn written_back_part(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.get_mut(&read).expect("it waits for its writes");
         let Stage::Writing { left } = &mut state.stage else {

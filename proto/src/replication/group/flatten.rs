@@ -1,8 +1,10 @@
-//! Flattens a clone: each block missing from the oldest view is copied from the origin, as version 1.
+//! Flattens a clone, which makes it independent of its origin snapshot: each block missing from the clone's oldest view
+//! (its oldest snapshot, or else its head) is copied from the origin, as version 1.
 //!
-//! Version 1 is older than every write, so these copies need no locking against guest I/O. While the origin exists, no
-//! attach compares version 1, even without a watermark. Therefore *each* member lists its own holes and must accept
-//! every copy. The walk over the origin restarts whenever a member's content is unknown.
+//! Version 1 is older than every write, so these copies need no locking against guest I/O. While the origin exists, the
+//! replica comparison at attach never covers version 1, even if it covers all other versions. Therefore *each* member
+//! lists its own holes and must accept every copy. The walk over the origin restarts whenever a member's content is
+//! unknown.
 
 use super::{DirtyMap, Group, GroupQuery, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
@@ -17,40 +19,46 @@ use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// Progress of flattening in one group: a walk that copies the origin's blocks into the clone's holes.
+/// Progress of flattening a clone in one group: a walk that copies the origin snapshot's blocks to wherever the clone
+/// has not written its own.
 #[derive(Default)]
 pub(super) struct Flatten {
-    /// Number of blocks from the start of this group's chunks in which no member has a hole left.
+    /// Number of blocks, counted from the start of this group's chunks, for which every member already has the origin
+    /// snapshot's data or newer data.
     done: u64,
     step: Option<Step>,
-    /// Time before which no new step starts, because the last one failed.
+    /// Time before which no new step of copying the origin into the clone starts, because the last one failed.
     paused: Time,
     /// The range most recently logged as unreadable in the origin, to avoid logging it twice.
     unreadable: Option<BlockRange>,
-    /// Set once the walk has finished: for each member, a commit sequence that includes all the copies.
+    /// Set once all of the origin's blocks have been copied into the clone: for each member, the device's commit count
+    /// at that time, which covers all the copies.
     filled: Option<Vec<(Slot, CommitSeq)>>,
 }
 
-/// One step of flattening: fills the holes in the range covered by one list request.
+/// One step of copying a clone's origin into it (flattening): the members list one range, and the blocks that any of
+/// them lacks there are copied.
 struct Step {
-    /// Distinguishes responses to this step from responses to an earlier one.
+    /// Id of this step of copying the clone's origin, which distinguishes its responses from those to an earlier step.
     id: u64,
     range: BlockRange,
-    /// Blocks that some member lacks and that have not been sent yet.
+    /// Blocks of the clone's origin that some member lacks and that have not been sent yet.
     holes: DirtyMap,
-    /// Members that have not yet responded to the list request or to the latest copy.
+    /// Members that have not yet responded to this step's request to list their blocks, or to its latest copy of origin
+    /// blocks.
     awaited: SlotMask,
     /// The in-flight read from the origin, and its range.
     reading: Option<(OriginRead, BlockRange)>,
 }
 
 impl Flatten {
-    /// Discards the current flattening step, so that its responses are ignored and it is repeated.
+    /// Discards the current step of flattening (copying a clone's origin into it), so that its responses are ignored
+    /// and it is repeated.
     pub(super) fn repeat_step(&mut self) {
         self.step = None;
     }
 
-    /// Returns true if flattening has requests in flight to members.
+    /// Returns true if flattening (copying a clone's origin into it) has requests in flight to members.
     pub(super) fn is_copying(&self) -> bool {
         self.step.as_ref().is_some_and(|step| !step.awaited.is_empty())
     }
@@ -61,23 +69,24 @@ impl Flatten {
 }
 
 impl Group {
-    /// Returns the number of origin blocks that flattening has processed in this group.
+    /// Returns the number of origin blocks that flattening (copying a clone's origin into it) has processed in this
+    /// group.
     pub(crate) fn flattened_blocks(&self) -> u64 {
         let passed = |step: &Step| u64::from(step.range.count()).saturating_sub(step.holes.blocks());
         let filling = self.flatten.step.as_ref().filter(|step| !step.holes.is_empty());
         self.flatten.done + filling.map_or(0, passed)
     }
 
-    /// Returns true if flattening has filled every hole on all members, and no undo of a rejected write may still need
-    /// the origin.
+    /// Returns true if this group no longer needs the clone's origin snapshot: all its blocks have been copied to every
+    /// member, and no undo of a rejected write may still have to read it.
     pub(crate) fn is_filled(&self) -> bool {
         self.flatten.filled.is_some()
             && self.knows_members()
             && self.io.writes.values().all(|write| write.undo.is_none())
     }
 
-    /// Returns the members whose flattening copies are not known to be in a checkpoint. A disk cache that lies about
-    /// flushes could lose these copies unnoticed.
+    /// Returns the members on which the blocks copied from the clone's origin are not yet known to be in a checkpoint
+    /// of the device's store. Until they are, a disk cache that lies about flushes could lose them unnoticed.
     pub(crate) fn without_checkpoint(&self, cx: &Context) -> SlotMask {
         let filled = self.flatten.filled.iter().flatten();
         let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].view_sync.has_checkpoint(*commit));
@@ -88,7 +97,8 @@ impl Group {
         self.phase.is_serving() && self.joining.is_empty() && self.slots(|replica| replica.stale).is_empty()
     }
 
-    /// Advances flattening: reads the next hole's blocks from the origin, or starts the next step.
+    /// Advances flattening (copying a clone's origin into it): reads the next missing extent from the origin, or moves
+    /// on to the next range.
     pub(super) fn advance_flatten(&mut self, cx: &mut Context) {
         if !cx.flattens() || !cx.is_active() || !self.knows_members() {
             self.flatten = Flatten::default();
@@ -123,7 +133,8 @@ impl Group {
         self.list_holes(cx);
     }
 
-    /// Starts the next flattening step by requesting the members' block lists, or finishes the walk.
+    /// Starts the next step of flattening (copying a clone's origin into it) by requesting the members' block lists for
+    /// the next range. Records completion if no range is left.
     fn list_holes(&mut self, cx: &mut Context) {
         let per_chunk = u64::from(BLOCKS_PER_CHUNK);
         let mut chunks = cx.settings.layout.chunks(self.index, VOLUME_BYTES_MAX);
@@ -179,7 +190,8 @@ impl Group {
         }
     }
 
-    /// Handles a member's block list for a flattening step. The step is truncated to the end of the shortest list.
+    /// Handles a member's block list for a step of flattening (copying a clone's origin into it), and notes the blocks
+    /// that the member lacks. The step's range is truncated to the end of the shortest list.
     pub(super) fn holes_listed(&mut self, cx: &mut Context, id: u64, slot: Slot, page: &Collected) {
         let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) else {
             return;
@@ -224,8 +236,8 @@ impl Group {
         read
     }
 
-    /// Handles the result of an origin read, which belongs to flattening, an early read, or the undo of a rejected
-    /// write.
+    /// Passes the result of a read from the clone's origin snapshot to its requester: the copying of the origin into
+    /// the clone, a guest read during the replica comparison, or the undo of a rejected write.
     pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         if let Some(requester) = self.early_read_for_origin(read) {
             return self.early_origin_read(cx, requester, blocks);
@@ -285,7 +297,8 @@ impl Group {
         self.send(cx, to, Class::Repair, copy, GroupQuery::Fill { id });
     }
 
-    /// Records that a member has responded to a flattening step's list request, or has made its latest copy durable.
+    /// Records that a member has responded in step `id` of flattening (copying a clone's origin into it): it has listed
+    /// its blocks, or has made the latest copy durable.
     pub(super) fn handle_flatten_response(&mut self, cx: &mut Context, id: u64, slot: Slot) {
         if let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) {
             step.awaited.remove(slot);
@@ -293,7 +306,7 @@ impl Group {
         }
     }
 
-    /// Abandons a failed flattening step, and retries it after a pause.
+    /// Abandons a failed step of flattening (copying a clone's origin into it), and retries it after a pause.
     pub(super) fn flatten_failed(&mut self, cx: &mut Context, id: u64) {
         if self.flatten.step.take_if(|step| step.id == id).is_some() {
             self.flatten.paused = cx.now + cx.limits.retry_pause;
@@ -302,7 +315,7 @@ impl Group {
     }
 }
 
-/// Returns the part of `range` that lies within the origin's size, if any.
+/// Returns the part of `range` that lies within the size of the clone's origin snapshot, if any.
 pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRange> {
     let count = cx
         .origin_blocks()
@@ -311,7 +324,8 @@ pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRang
     BlockRange::new(range.chunk(), range.start(), count as u32)
 }
 
-/// Returns the prefix of the requested range `requested` that the origin's response covers.
+/// Returns the prefix of `requested` that is covered by `blocks`, the response to a read from the clone's origin
+/// snapshot.
 pub(super) fn covered(requested: BlockRange, blocks: &OriginBlocks) -> BlockRange {
     let (count, most) = match blocks {
         OriginBlocks::Zeroes(count) => (*count, requested.count()),
@@ -324,8 +338,8 @@ pub(super) fn covered(requested: BlockRange, blocks: &OriginBlocks) -> BlockRang
     BlockRange::new(requested.chunk(), requested.start(), count).expect("a part of the range")
 }
 
-/// Converts the state of an origin block to the state stored in the clone. Holes become zero blocks, because an absent
-/// block would be read from the origin again.
+/// Converts the state of a block in a clone's origin snapshot to the state stored when it is copied into the clone.
+/// Absent blocks become zero blocks, because an absent block would be read from the origin again.
 pub(super) fn of_origin(block: &BlockState) -> BlockState {
     let content = if block.content.is_hole() {
         Content::Zero

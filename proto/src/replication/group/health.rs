@@ -46,8 +46,8 @@ impl Group {
             || writers.iter().any(lagging)
     }
 
-    /// Runs the periodic health check: updates each member's health, and plans ejections, admissions or skips
-    /// accordingly.
+    /// Runs the periodic health check: updates each member's health, and accordingly plans ejections and admissions, or
+    /// excludes a member from the running replica comparison.
     pub(crate) fn check_member_health(&mut self, cx: &mut Context) {
         for slot in self.writers().iter() {
             let troubled = self.is_unhealthy(cx, slot);
@@ -70,8 +70,8 @@ impl Group {
         self.renew_if_returned(cx);
     }
 
-    /// Restarts the comparison without a member that can't keep up with early writes, since it would never become
-    /// equal. Uses the timeout after which a served group would eject it (rule 14).
+    /// Restarts the replica comparison without a member that can't keep up with concurrent guest writes, since it would
+    /// never catch up with the others. Uses the timeout after which such a member is normally ejected (rule 14).
     fn skip_unhealthy(&mut self, cx: &mut Context) {
         let compared = self.phase.comparison().map(Comparison::participants);
         let is_slow = |slot: &Slot| {
@@ -95,8 +95,9 @@ impl Group {
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
     }
 
-    /// Returns true if the group is not served because this in-sync member has long been rejecting requests, or was
-    /// skipped for that. If rule 20 forbids ejecting it, only meta can help, by assigning a replacement device.
+    /// Returns true if this in-sync member keeps the group from starting normal I/O, because it has been rejecting the
+    /// replica comparison's requests for `eject_after`, or was excluded from the comparison for that. If too few
+    /// members would remain to eject it (rule 20), only meta can help, by assigning a replacement device.
     pub(super) fn is_held_up_by(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         let is_long = |refuses: RefusalStreak| cx.now.saturating_since(refuses.since) >= cx.limits.eject_after;
@@ -134,8 +135,8 @@ impl Group {
             || self.is_far_slower(cx, slot, confirming(member), answering)
     }
 
-    /// Returns true if `took_ns` is far above the usual latency of a quorum. Only members that have responded to a
-    /// write contribute to that baseline.
+    /// Returns true if `took_ns`, a latency of the member in `slot`, is far above the latency in which a quorum of the
+    /// group usually responds. Only members that have responded to a write contribute to that baseline.
     fn is_far_slower(&self, cx: &Context, slot: Slot, took_ns: u64, usual_ns: impl Fn(&Member) -> u64) -> bool {
         let members = self.in_sync.iter().map(|slot| &cx.members[self.replicas[slot].member]);
         let known = members.filter(|member| member.write_latency.is_known());
@@ -161,8 +162,8 @@ impl Group {
         }
     }
 
-    /// Returns the next in-sync and joining sets for a served group, one change at a time. In order of priority: remove
-    /// unhealthy members, admit caught-up joiners, let recovered devices join.
+    /// Returns the next in-sync and joining sets for a group in normal operation, one change at a time. In order of
+    /// priority: remove unhealthy members, admit caught-up joiners, let recovered devices join.
     pub(super) fn desired_while_serving(&self, cx: &Context) -> Option<(SlotMask, SlotMask)> {
         let in_sync = self.in_sync;
         let joining = self.joining;
@@ -282,7 +283,8 @@ impl Group {
 
     /// Records that a member failed to list its blocks, or to supply or accept a copy, because part of its index is
     /// lost, its disk is failing, or it is full. The request is retried, but the group waits no longer than for an
-    /// unresponsive member. During a comparison the member is skipped (rule 31); afterwards it counts as unhealthy.
+    /// unresponsive member. A running replica comparison then continues without the member (rule 31); during normal I/O
+    /// the member counts as unhealthy.
     pub(super) fn record_refusal(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery) {
         if matches!(
             query,
@@ -319,9 +321,9 @@ impl Group {
         }
     }
 
-    /// Handles a request that the members in `to` have not responded to for a long time. If it was meant to fill
-    /// another member of a served group, they are marked `unresponsive`: they get no more list or copy requests until they
-    /// respond, and count as rejecting requests. This bounds the number of stuck requests.
+    /// Handles a request that the members in `to` have not responded to for a long time. If it was meant to supply
+    /// blocks for another member during normal I/O, they are marked `unresponsive`: they get no more list or copy
+    /// requests until they respond, and count as rejecting requests. This bounds the number of stuck requests.
     ///
     /// Only the read side of a copy is abandoned; a copy that may still be written stays in flight (rule 43). Guest I/O
     /// is unaffected, because reads are hedged and writes need only a quorum.
@@ -363,7 +365,8 @@ impl Group {
 }
 
 impl Health {
-    /// Records the result of a health check. The unhealthy period ends only after `healthy_after` without trouble.
+    /// Records the result of a member's health check. An unhealthy period ends only after the duration `well_after`
+    /// without trouble.
     fn note(&mut self, now: Time, troubled: bool, well_after: Duration) {
         if troubled {
             self.unhealthy_since.get_or_insert(now);

@@ -24,18 +24,20 @@ impl Group {
         }
     }
 
-    /// Stops counting all members towards quorums until they rejoin, because the configuration or the descriptor has
-    /// changed.
+    /// Stops counting any member towards quorums until it has acknowledged a new `Join`, because the group
+    /// configuration or the volume descriptor has changed and members must store it first.
     pub(crate) fn forget_informed(&mut self) {
         (self.informed, self.informing) = (SlotMask::NONE, SlotMask::NONE);
     }
 
-    /// Returns true if enough members have the current descriptor that any seal quorum, `S(I)`, includes one of them.
+    /// Returns true if enough members have stored the current volume descriptor (the record of its size and settings)
+    /// that a new holder or a metadata recovery is certain to reach one of them.
     pub(crate) fn is_described(&self, cx: &Context) -> bool {
         self.is_confirm_quorum(&cx.settings, self.informed)
     }
 
-    /// Returns true if some member reported a stable watermark from an earlier holder when it joined.
+    /// Returns true if some member, when it joined, reported a nonzero stable watermark (the version up to which all
+    /// in-sync members have every write). That proves that an earlier holder has used this group.
     pub(crate) fn has_watermark(&self) -> bool {
         self.replicas.values().any(|replica| replica.stable > Version::ZERO)
     }
@@ -66,8 +68,8 @@ impl Group {
         !self.awaits_renewal && (!is_recovered || (is_own && in_sync.len() == config.in_sync.len()))
     }
 
-    /// Stops counting all responses and requests a new attachment, which will compare the members and repeat the
-    /// pending operations.
+    /// Stops counting any member towards quorums and requests a new attachment, which will compare the replicas again
+    /// and repeat the pending operations.
     pub(crate) fn await_renewal(&mut self, cx: &mut Context) {
         (self.awaits_renewal, self.change) = (true, None);
         self.forget_informed();

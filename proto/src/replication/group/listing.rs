@@ -48,7 +48,8 @@ impl ListStream {
         self.from
     }
 
-    /// Appends a received page. Returns false if its runs are out of order or its next-page cursor does not advance.
+    /// Appends a received page of the member's block list. Returns false if its extents are out of order or its
+    /// next-page cursor does not advance.
     pub(super) fn take(&mut self, page: Collected) -> bool {
         let Some(from) = self.from else { return false };
         self.requested = false;
@@ -103,14 +104,16 @@ impl ListStream {
     }
 }
 
-/// A run of blocks that has a single state on each compared member, with these states.
+/// An extent within which each compared member has a single block state (version and content kind), together with each
+/// member's state.
 pub(super) struct Segment {
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) states: [BlockState; MEMBERS_MAX],
 }
 
-/// Merges the next segment from `streams`. `None` if a stream needs another page first, or all have ended.
+/// Returns the next extent within which each member's block list in `streams` has a single state, and consumes it.
+/// `None` if a list needs another page first, or all have ended.
 pub(super) fn next_segment(streams: &mut [ListStream]) -> Option<Segment> {
     if streams.iter().any(ListStream::is_starved) {
         return None;
@@ -144,7 +147,8 @@ pub(super) fn next_segment(streams: &mut [ListStream]) -> Option<Segment> {
     })
 }
 
-/// Returns true if every run in `page` belongs to a view of `table`.
+/// Returns true if every extent in `page`, a page of a member's block list, belongs to a snapshot or the head listed in
+/// `table`.
 pub(super) fn has_only_known_views(page: &Collected, table: &ViewTable) -> bool {
     page.runs.iter().all(|run| table.view(run.layer).is_some())
 }

@@ -1,8 +1,10 @@
-//! Tracks lost blocks: those whose newest version in some view is damaged on every member that has it (rule 37).
+//! Tracks lost blocks: those whose newest version in some view (a snapshot or the writable head) is damaged on every
+//! member that has it (rule 37).
 //!
-//! When a view merges with a later one, the later one may have a good version of a lost block, but the holder does not
-//! know that. The block is therefore kept as *buried*: it counts as lost until a member reports a version above the old
-//! cut. This also applies to a block that a comparison finds lost while early writes may have replaced it.
+//! When a snapshot is deleted, its blocks pass to the following view. That view may have overwritten a lost block with
+//! a good version, but the holder does not know. The block is therefore *presumed* lost: it counts as lost until a
+//! member reports a version newer than any in the deleted snapshot. This also applies to a block that a replica
+//! comparison finds lost while concurrent guest writes may have replaced it.
 
 use super::DirtyMap;
 use crate::ids::{Layer, Version};
@@ -10,11 +12,12 @@ use crate::replication::limits::{BURIED_MAX, LOST_RUNS_MAX};
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
-/// The lost blocks of a group, each recorded under the view in which it was written.
+/// The blocks of a group whose newest version no replica can read, each recorded under the snapshot or head in which it
+/// was written.
 pub(super) struct LostBlocks {
     definite: DirtyMap,
-    /// Blocks that are presumed lost, keyed by a cut. A version above the cut proves that a block was overwritten
-    /// since.
+    /// Blocks that no replica could read but that may have been overwritten since, grouped by a version bound. If a
+    /// member reports a version above the bound, the block was overwritten and is not lost.
     presumed: Vec<(Version, DirtyMap)>,
 }
 
@@ -38,7 +41,8 @@ impl LostBlocks {
         self.definite.insert(layer, range);
     }
 
-    /// Marks blocks as presumed lost, until a member reports a version of them above `cut`.
+    /// Marks blocks as presumed lost (unreadable on every replica), until a member reports a version of them above
+    /// `cut`, which shows that they were overwritten since.
     pub(super) fn presume_lost(&mut self, cut: Version, layer: Layer, range: BlockRange) {
         if self.presumed.len() < BURIED_MAX && self.presumed.iter().all(|(known, _)| *known != cut) {
             self.presumed.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
@@ -54,8 +58,8 @@ impl LostBlocks {
         self.observe_version(layer, range, Version::MAX);
     }
 
-    /// Records that an in-sync member has `version` of these blocks, which clears those presumed lost below that
-    /// version.
+    /// Records that an in-sync member has `version` of these blocks. Blocks that were only presumed lost at a lower
+    /// version have been overwritten since, and are no longer treated as lost.
     pub(super) fn observe_version(&mut self, layer: Layer, range: BlockRange, version: Version) {
         self.presumed.retain_mut(|(cut, blocks)| {
             if version > *cut {
@@ -65,22 +69,26 @@ impl LostBlocks {
         });
     }
 
-    /// Returns true if a block of `range` is lost or presumed lost in the view `layer`.
+    /// Returns true if a block of `range` is known or presumed to be lost (unreadable on every replica) in the snapshot
+    /// or head `layer`.
     pub(super) fn intersects(&self, layer: Layer, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects(layer, range))
     }
 
-    /// Returns true if a block of `range` is lost or presumed lost in any view.
+    /// Returns true if a block of `range` is known or presumed to be lost (unreadable on every replica) in any snapshot
+    /// or the head.
     pub(super) fn touches(&self, range: BlockRange) -> bool {
         self.maps().any(|blocks| blocks.intersects_any(range, |_| true))
     }
 
-    /// Returns true if a block of `range` is definitely lost in the view `layer`, not just presumed lost.
+    /// Returns true if a block of `range` is definitely lost (unreadable on every replica) in the snapshot or head
+    /// `layer`. Excludes blocks that may have been overwritten since they were found lost.
     pub(super) fn is_definite(&self, layer: Layer, range: BlockRange) -> bool {
         self.definite.intersects(layer, range)
     }
 
-    /// Moves the lost blocks of views that were deleted between `old` and `new` to the views that inherit their blocks.
+    /// Moves the lost (unreadable) blocks of snapshots that were deleted between the tables `old` and `new` to the
+    /// snapshot or head that inherits their blocks.
     pub(super) fn merge_views(&mut self, old: &ViewTable, new: &ViewTable) {
         let heir = |layer: Layer| new.view_of_layer(layer);
         for view in old.views() {

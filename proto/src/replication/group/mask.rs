@@ -24,7 +24,7 @@ impl std::fmt::Debug for Slot {
     }
 }
 
-/// A set of a group's members, as a bit mask of their slots.
+/// A set of a group's members, as a bit mask of their slots (indexes in the group's replica table).
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct SlotMask(u32);
 

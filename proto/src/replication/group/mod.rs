@@ -83,19 +83,22 @@ pub(crate) struct Group {
     phase: Phase,
     startup: StartupState,
     io: Io,
-    /// State of each current, former or prospective member, by slot. A slot is reused only when no free one is left,
-    /// and only if its device is not a member and is not listed in the configuration.
+    /// State of each current, former or prospective member, indexed by slot (a small per-group member number). A slot
+    /// is reused only when no free one is left, and only if its device is not a member and is not listed in the
+    /// configuration.
     replicas: Table<Slot, Replica>,
-    /// The in-sync set `I`.
+    /// The in-sync members (`I` in the rules), which together hold every acknowledged write.
     in_sync: SlotMask,
-    /// The joining set `J`.
+    /// The joining members (`J` in the rules), which are still being filled and don't count towards quorums.
     joining: SlotMask,
-    /// In-sync members whose responses are ignored until they are ejected. A joining member was resynced without them,
-    /// so their newer blocks could be overwritten (rule 34).
+    /// Missing in-sync members whose responses are ignored until they are ejected. A replacement device is being
+    /// resynced without them, and a late resync copy could overwrite any newer blocks that they reveal (rule 34).
     ignored: SlotMask,
-    /// Members that have durably stored `config` and the current descriptor (rules 63 and 64).
+    /// Members that have durably stored the current group configuration and volume descriptor. Only these count towards
+    /// quorums (rules 63 and 64).
     informed: SlotMask,
-    /// Members that will be added to `informed` when their in-flight `Join` succeeds.
+    /// Members to which the current group configuration is in flight in a `Join` request. They are added to `informed`
+    /// when it succeeds.
     informing: SlotMask,
     /// True if a metadata recovery produced a configuration that only a new attachment can serve (rule 66).
     awaits_renewal: bool,
@@ -104,8 +107,8 @@ pub(crate) struct Group {
     change_paused: Time,
     /// Write number to assign to the next write.
     next_seq: u64,
-    /// Write numbers reserved below the last snapshot cut, for undoing writes to the closed view that failed for lack
-    /// of space.
+    /// Write sequence numbers reserved within the last snapshot's range. If a write that belongs to that snapshot fails
+    /// for lack of space, the write that restores the old content uses one, so that it belongs to the snapshot too.
     below_cut: Range<u64>,
     flatten: Flatten,
     /// Blocks whose newest version is damaged on every member that has it (rule 37).
@@ -114,11 +117,13 @@ pub(crate) struct Group {
     damage_found: u64,
     /// Number of damaged blocks that were repaired.
     damage_repaired: u64,
-    /// Number of blocks written back by reads during replica comparisons (rule 70).
+    /// Number of blocks that reads have rewritten during replica comparisons, because the replicas might have disagreed
+    /// on them (rule 70).
     written_back: u64,
     /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     stable: Version,
-    /// Version above which the replicas were compared at attach.
+    /// Version above which the replicas were compared at attach. All writes up to it were already known to be on every
+    /// in-sync member.
     compared_above: Version,
     next_job: u64,
     /// The phase and the missing members that were last logged.
@@ -126,7 +131,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Creates a group in its initial phase, `Sealing`, from its committed configuration.
+    /// Creates a group from its committed configuration. It starts in the phase `Sealing`, waiting for its members to
+    /// record our generation.
     pub(crate) fn new(cx: &mut Context, index: GroupIndex, config: GroupConfig) -> Group {
         let sets = [
             (config.in_sync.clone(), Role::InSync),
@@ -201,13 +207,14 @@ impl Group {
         io.queued.len() + io.early.len() + io.reads.len() + io.open_writes.len() > 0
     }
 
-    /// Returns true if the group is served and has background copies in flight.
+    /// Returns true if the group has finished its initial replica comparison and has background copies in flight.
     pub(crate) fn is_copying(&self) -> bool {
         self.phase.is_serving()
             && (self.flatten.is_copying() || self.replicas.values().any(|replica| !replica.jobs.is_empty()))
     }
 
-    /// Starts an operation, or queues it until the group is served or starts early I/O.
+    /// Starts an I/O operation, or queues it until the group can serve it, either during or after the initial
+    /// comparison of its replicas.
     pub(crate) fn submit(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         let is_served = self.phase.is_serving() && !self.io.draining && !self.io.early.overlaps(operation.range());
         // Don't read ahead over lost blocks: they may later be recovered with a different version.
@@ -233,7 +240,8 @@ impl Group {
         }
     }
 
-    /// Schedules this group's copies and early I/O to be continued after the current event.
+    /// Schedules this group to be polled after the current event, so that it continues its copies and starts any queued
+    /// I/O that has become possible.
     fn touch(&self, cx: &mut Context) {
         cx.touched.insert(self.index);
     }
@@ -266,7 +274,8 @@ impl Group {
         self.slots(|replica| replica.joined)
     }
 
-    /// Returns the in-sync members to compare at attach: those that have joined and are neither skipped nor ignored.
+    /// Returns the in-sync members whose replicas are to be compared at attach: those that have acknowledged our `Join`
+    /// and have not been excluded for stalling or being replaced.
     fn present(&self) -> SlotMask {
         self.in_sync
             .minus(self.ignored)
@@ -284,15 +293,15 @@ impl Group {
         self.in_sync.or(self.joining)
     }
 
-    /// Returns the members that may be read: the in-sync set `I`, intersected with the proposed set `I′` during a
-    /// configuration change (rule 16).
+    /// Returns the members that may be read: the in-sync set or, during a configuration change, the members of both the
+    /// current and the proposed in-sync set (rule 16).
     fn readable(&self) -> SlotMask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.and(change.in_sync))
     }
 
-    /// Returns the members that can confirm reads: the in-sync set `I`, plus the proposed set `I′` during a
-    /// configuration change (rule 17).
+    /// Returns the members that can confirm, for a read, that no newer holder exists: the in-sync set, plus the
+    /// proposed in-sync set during a configuration change (rule 17).
     fn confirmers(&self) -> SlotMask {
         self.change
             .map_or(self.in_sync, |change| self.in_sync.or(change.in_sync))
@@ -321,14 +330,16 @@ impl Group {
         picked.map(|(slot, _)| slot).collect()
     }
 
-    /// Returns true if the block at offset `block` within `range` is known to be lost.
+    /// Returns true if the block at offset `block` within `range` is known to be lost: no replica can read its newest
+    /// version.
     fn is_lost(&self, layer: Layer, range: BlockRange, block: u32) -> bool {
         let block = BlockRange::new(range.chunk(), range.start() + block, 1).expect("within the range");
         self.lost.intersects(layer, block)
     }
 
-    /// Returns true if a lost block may be returned should a member manage to read it again. False while a device may
-    /// be admitted: it may hold a later, unacknowledged version, which would surface after the older one was read.
+    /// Returns true if a lost block (one that no replica could read) may be returned to a guest should a member manage
+    /// to read it again. False while a device may be admitted to the in-sync set: it may hold a later, unacknowledged
+    /// version, which would surface after the older one was read.
     fn may_find_lost(&self) -> bool {
         self.joining.is_empty() && self.change.is_none() && !self.io.draining
     }
@@ -351,7 +362,7 @@ impl Group {
     }
 
     /// Returns the joined members that are known to hold the newest acknowledged version of every block of `range` in
-    /// `layer` (rule 16).
+    /// `layer`, the snapshot or head with that number (rule 16).
     fn holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
         let hold = self.eventual_holders(layer, range);
         if self.io.writes.is_empty() {
@@ -361,8 +372,8 @@ impl Group {
         }
     }
 
-    /// Returns the joined members known to hold the newest acknowledged version of every block of `range` in the head,
-    /// including blocks inherited from snapshots (rule V12).
+    /// Returns the joined members known to hold the newest acknowledged version of every block of `range` in the
+    /// volume's current state, including blocks inherited from snapshots (rule V12).
     fn head_holders(&self, cx: &Context, range: BlockRange) -> SlotMask {
         let hold =
             self.slots(|replica| replica.joined && replica.holds_all(range, |layer| cx.inherits(cx.head(), layer)));
@@ -370,7 +381,7 @@ impl Group {
     }
 
     /// Returns, for each block of `range`, whether the member in `slot` holds the newest acknowledged version visible
-    /// in the head.
+    /// in the volume's current state.
     fn held(&self, cx: &Context, slot: Slot, range: BlockRange) -> Vec<bool> {
         let replica = &self.replicas[slot];
         let is_able = replica.joined && !replica.stale && self.sources().contains(slot);
@@ -389,20 +400,22 @@ impl Group {
         held
     }
 
-    /// Returns true if no member lacks any block, and none is still logged as behind.
+    /// Returns true if no member lacks any block, and every member that was logged as falling behind has since been
+    /// logged as caught up.
     fn is_caught_up(&self) -> bool {
         let mut writers = self.writers().iter().map(|slot| &self.replicas[slot]);
         writers.all(|replica| replica.is_complete() && !replica.behind_logged)
     }
 
-    /// Returns the joined members that will hold these blocks once in-flight writes have finished.
+    /// Returns the joined members that will hold the newest version of `range` in `layer` once in-flight writes have
+    /// finished.
     fn eventual_holders(&self, layer: Layer, range: BlockRange) -> SlotMask {
         let hold = self.slots(|replica| replica.joined && replica.holds(layer, range));
         hold.and(self.sources())
     }
 
-    /// Returns the members whose content may be used. During a replica comparison these are only its participants (rule
-    /// 10).
+    /// Returns the members whose blocks may be read or copied. During a replica comparison these are only the members
+    /// being compared (rule 10).
     fn sources(&self) -> SlotMask {
         match self.phase.comparison() {
             Some(reconcile) => reconcile.participants(),
@@ -445,8 +458,9 @@ impl Group {
         }
     }
 
-    /// Returns the members to which the stable watermark may be sent (rule 30). A recipient must permanently hold
-    /// everything up to it, which excludes members that are joining or have lost writes.
+    /// Returns the members to which the stable watermark (the version up to which all in-sync members have every write)
+    /// may be sent (rule 30). A recipient must permanently hold everything up to it, which excludes members that are
+    /// joining or have lost writes.
     fn stable_members(&self) -> SlotMask {
         // An in-flight `Join` may recreate the replica as an empty one.
         let known = self.in_sync.and(self.informed);
@@ -456,13 +470,14 @@ impl Group {
         }
     }
 
-    /// Returns the stable watermark, if it may be sent to the member in `slot`.
+    /// Returns the stable watermark (the version up to which all in-sync members have every write), or `None` if the
+    /// member in `slot` must not be sent it because it may lack some of these writes.
     pub(crate) fn stable_for(&self, slot: Slot) -> Option<Version> {
         self.stable_members().contains(slot).then_some(self.stable)
     }
 
-    /// Raises the stable watermark to just below the oldest write that still awaits some member's response. Does not
-    /// wait for joining members to be filled.
+    /// Raises the stable watermark (the version up to which all in-sync members have every write) to just below the
+    /// oldest write that still awaits some member's response. Does not wait for joining members to be filled.
     fn advance_stable(&mut self, generation: crate::ids::Generation) {
         let all_in_sync = self.phase.is_serving()
             && self

@@ -15,11 +15,13 @@ use crate::time::Time;
 use crate::units::BlockRange;
 
 pub(super) enum Phase {
-    /// Too few members are sealed for the attachment to be complete (rule 6).
+    /// Too few members have recorded this holder's generation to fence older holders, so the group can't be used yet
+    /// (rule 6).
     Sealing,
-    /// Enough members are sealed. The group is waiting for the others, or for the outcome of a configuration change.
+    /// Enough members have recorded this holder's generation to fence older holders. The group is waiting for the
+    /// others, or for the outcome of a configuration change, before it compares its replicas.
     Waiting,
-    /// The replicas are being compared and made equal (rules 9 to 11).
+    /// The group's replicas are being compared, and blocks on which they differ are being copied (rules 9 to 11).
     Comparing(Comparison),
     /// The replica comparison has finished, and guest I/O is served normally.
     Serving,
@@ -43,7 +45,8 @@ impl Phase {
         matches!(self, Phase::Serving)
     }
 
-    /// Returns true if enough members have been sealed to complete the attachment (rule 6), and it is not fenced.
+    /// Returns true if enough members have recorded this holder's generation to fence older holders (rule 6), and no
+    /// newer holder has taken over.
     pub(super) fn is_complete(&self) -> bool {
         !matches!(self, Phase::Sealing | Phase::Fenced)
     }
@@ -68,25 +71,26 @@ impl Phase {
     }
 }
 
-/// State that a group needs only until it is served.
+/// State that a group needs only from attach until its replica comparison has finished.
 #[derive(Default)]
 pub(super) struct StartupState {
     /// Time since which enough in-sync members have been available to continue without the others.
     pub(super) enough_since: Option<Time>,
-    /// Number of times the comparison restarted because a member arrived late.
+    /// Number of times the replica comparison at attach restarted because a member arrived late.
     pub(super) restarts: u32,
     pub(super) repairs: Repairs,
-    /// Time from which guest I/O is served even though the comparison has not finished (rule 69).
+    /// Time from which guest I/O is served even though the replica comparison at attach has not finished (rule 69).
     pub(super) early_at: Option<Time>,
-    /// True if a caller is waiting for an operation that needs the comparison to finish.
+    /// True if a caller is waiting for an operation, such as a snapshot, that needs the replica comparison to finish.
+    /// Missing members then get shorter timeouts.
     pub(super) is_awaited: bool,
 }
 
 /// A group's queued and in-flight guest operations.
 #[derive(Default)]
 pub(super) struct Io {
-    /// Operations waiting for the group to be served or to start early I/O, or for an early read of their blocks to
-    /// finish.
+    /// Operations waiting for the group to start serving I/O, or for an overlapping read that began during the replica
+    /// comparison to finish.
     pub(super) queued: VecDeque<(OpToken, Operation)>,
     pub(super) early: EarlyIo,
     /// Writes by write number, kept until they are acknowledged and every recipient has responded.
@@ -96,7 +100,8 @@ pub(super) struct Io {
     /// Id to assign to the next read.
     pub(super) next_read: u64,
     pub(super) reads: SeqMap<ReadState>,
-    /// Reads that have their result and are waiting for enough members to confirm our generation.
+    /// Ids of the reads that have their result and are waiting for enough members to confirm that no newer holder
+    /// exists.
     pub(super) held_reads: BTreeSet<u64>,
     /// The range most recently found to be blank (absent or zero), cached for later checks (rule 54).
     pub(super) blank: Option<BlankCache>,

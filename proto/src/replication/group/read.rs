@@ -24,7 +24,7 @@ use crate::table::Key;
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// State of an in-flight read, block status query or blank check.
+/// State of an in-flight read, block status query, or check whether blocks already read as zeroes.
 pub(super) struct ReadState {
     pub(super) op: OpToken,
     pub(super) range: BlockRange,
@@ -36,22 +36,24 @@ pub(super) struct ReadState {
     pub(super) tried: SlotMask,
     /// Members that have a damaged block in the range. Unlike other tried members, they are not retried later.
     pub(super) damaged: SlotMask,
-    /// Time at which the read was started in a served group.
+    /// Time at which this read was started, not counting any wait for the group's replica comparison.
     pub(super) submitted_at: Time,
     /// Number of responses with a wrong checksum on blocks that the member reported as good (rule 39).
     checksum_errors: u8,
     pub(super) sent_at: Time,
     pub(super) hedge_at: Option<Time>,
-    /// The good blocks collected so far, once a response has provided only some of them.
+    /// The verified blocks collected so far, one entry per block of the range. Set once a member's response has
+    /// provided only some of them.
     good: Option<Vec<Option<(BlockState, Bytes)>>>,
     /// For each queried member that holds only part of the range: which blocks it held when it was queried.
     parts: BTreeMap<Slot, Vec<bool>>,
-    /// For a block status query: the list received so far from each queried member. The first complete list is the
-    /// result.
+    /// For a query of which blocks hold data or have changed: the block list received so far from each queried member.
+    /// The first complete list is the result.
     status: Option<BTreeMap<Slot, PartialStatus>>,
-    /// For an [`Operation::List`]: its exclusive lower version bound.
+    /// For an [`Operation::List`]: the version above which blocks are listed as changed.
     above: Option<Version>,
-    /// Lost blocks that responses have shown to be visible in the head, each with the view in which it was written.
+    /// Lost blocks (unreadable on every replica) that responses have shown to be part of the volume's current state,
+    /// each with the snapshot or head in which it was written.
     lost: Vec<(Layer, BlockRange)>,
     /// True for an [`Operation::ReadAhead`].
     is_ahead: bool,
@@ -84,8 +86,8 @@ impl ReadState {
         }
     }
 
-    /// Returns true if the read is known to need a lost block. Whether the head inherits a snapshot's lost block is
-    /// known only from a response.
+    /// Returns true if the read is known to need a lost block, one that no replica can read. For a block lost in a
+    /// snapshot, only a member's response shows whether the volume's current state still inherits it.
     fn is_lost(&self, cx: &Context, lost: &LostBlocks) -> bool {
         let is_still_lost = |(layer, block): &(Layer, BlockRange)| {
             cx.views
@@ -96,8 +98,8 @@ impl ReadState {
         self.status.is_none() && (lost.is_definite(cx.head(), self.range) || self.lost.iter().any(is_still_lost))
     }
 
-    /// Records which blocks of a read response are lost. `part` flags the blocks that the member holds; `None` means
-    /// all.
+    /// Records which blocks of a read response are known to be lost (unreadable on every replica). `part` flags the
+    /// blocks for which the responding member is up to date; `None` means all.
     fn note_lost(&mut self, cx: &Context, lost: &mut LostBlocks, response: &ReadResponse, part: Option<&[bool]>) {
         let blocks = blocks_of(self.range).zip(&response.blocks).enumerate();
         for (_, (block, state)) in blocks.filter(|(i, _)| part.is_none_or(|part| part[*i])) {
@@ -110,10 +112,12 @@ impl ReadState {
     }
 }
 
-/// Maximum number of retries of a read after checksum mismatches, before the member counts as tried.
+/// Maximum number of times a read is retried after a checksum mismatch in transit. After that, a member whose response
+/// has a mismatch counts as having failed the read.
 const DOUBTS_MAX: u8 = 3;
 
-/// Minimum size, in blocks, of a read that is routed by stripe instead of to the fastest member.
+/// Minimum size, in blocks, of a read whose replica is chosen by the 1 MiB stripe it starts in, to spread sequential
+/// reads over all devices. Smaller reads go to the fastest member.
 const LONG_BLOCKS_MIN: u32 = 32;
 /// Blocks per stripe (1 MiB). All large reads within one stripe go to the same member.
 const STRIPE_BLOCKS: u32 = 256;
@@ -132,7 +136,7 @@ pub(crate) enum ReadFailure {
 struct PartialStatus {
     from: Cursor,
     runs: Vec<(u32, BlockChange)>,
-    /// Offset of the first block not yet covered by `runs`.
+    /// Offset, within the chunk, of the first block not yet covered by the extents in `runs`.
     next: u32,
 }
 
@@ -149,8 +153,8 @@ impl PartialStatus {
         }
     }
 
-    /// Returns the start of the next page to request. Updates its layer, because the head's number may have changed
-    /// since the last page.
+    /// Returns the start position of the next page of a member's block list. Sets its layer number to `head`, because a
+    /// snapshot may have renumbered the volume's writable state since the last page.
     fn next_request(&mut self, head: Layer) -> Cursor {
         self.from.layer = head;
         self.from
@@ -202,8 +206,9 @@ impl Group {
         self.send_read(cx, read);
     }
 
-    /// Completes an early read with `found`, once enough members have confirmed our generation for a read that started
-    /// at request id `began`.
+    /// Completes a read issued during the replica comparison with the result `found`, once enough members have
+    /// confirmed that no newer holder existed when it started. `began` is the id of the first request sent after that
+    /// start.
     pub(super) fn return_read(
         &mut self,
         cx: &mut Context,
@@ -337,9 +342,9 @@ impl Group {
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);
     }
 
-    /// Chooses the member to read from: normally the fastest. Large reads of one stripe always go to the same member,
-    /// unless it is much slower. Sequential reads thus use all devices, and each device serves the data that it has
-    /// compacted for them.
+    /// Chooses the member to read from: normally the fastest. Large reads of one 1 MiB stripe always go to the same
+    /// member, unless it is much slower. Sequential reads thus use all devices, and each device keeps being asked for
+    /// the stripes that it has already rearranged on disk for sequential reading.
     pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let expected_ns = |slot: Slot| {
             let member = &cx.members[self.replicas[slot].member];
@@ -376,8 +381,8 @@ impl Group {
     }
 
     /// Handles a read that has no member left to try. It fails if all members have a damaged block, or if a block is
-    /// known to be lost. It waits instead for a missing member that may have the block, or for an unreachable one that
-    /// has not been given up on.
+    /// known to be lost (unreadable on every replica). It waits instead for a missing member that may have the block,
+    /// or for one that has only briefly been unreachable.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
         // An unreachable member may be able to read a lost block by now, because read errors can be transient.
@@ -454,7 +459,8 @@ impl Group {
     }
 
     /// Returns true if a read has been waiting for a block that no in-sync member is known to hold. This happens when
-    /// all their dirty maps over-approximate there.
+    /// the holder's bounded record of missing blocks has overflowed for every member, and so marks entire chunks as
+    /// missing.
     pub(crate) fn has_starved_read(&self, cx: &Context) -> bool {
         let is_held = |block: BlockRange| {
             let is_shown = |layer| cx.inherits(cx.head(), layer);
@@ -485,13 +491,13 @@ impl Group {
         self.finish_held_reads(cx);
     }
 
-    /// Returns true if any read is waiting for members to confirm our generation.
+    /// Returns true if any read is waiting for members to confirm that no newer holder exists.
     pub(crate) fn holds_reads(&self) -> bool {
         !self.io.held_reads.is_empty()
     }
 
-    /// Completes the reads that were waiting for confirmation of our generation, if enough members have now confirmed
-    /// it.
+    /// Completes the reads that were waiting for members to confirm that no newer holder exists, if enough have now
+    /// done so.
     pub(crate) fn finish_held_reads(&mut self, cx: &mut Context) {
         if self.io.held_reads.is_empty() {
             return;
@@ -614,7 +620,8 @@ impl Group {
         self.finish_read(cx, read);
     }
 
-    /// Handles a page of a member's block list for a block status query, change list or blank check.
+    /// Handles a page of a member's block list, requested to find out which blocks hold data, which have changed, or
+    /// whether all read as zeroes.
     pub(super) fn handle_status_page(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
@@ -703,7 +710,8 @@ impl Group {
         }
     }
 
-    /// Retries idle reads, including on members that failed earlier, except those with damaged blocks.
+    /// Retries the reads that have no request in flight, including on members that failed earlier, except those with
+    /// damaged blocks.
     pub(super) fn retry_reads(&mut self, cx: &mut Context) {
         for state in self.io.reads.values_mut() {
             if state.queried.is_empty() {
@@ -713,8 +721,8 @@ impl Group {
         self.send_idle_reads(cx);
     }
 
-    /// Completes a read that has its result, if enough members have confirmed our generation. Otherwise holds the read
-    /// and requests their confirmation.
+    /// Completes a read that has its result, if enough members have confirmed that no newer holder exists. Otherwise
+    /// holds the read and requests their confirmation.
     pub(super) fn finish_read(&mut self, cx: &mut Context, read: u64) {
         let Some(state) = self.io.reads.get(&read) else {
             return;
@@ -751,7 +759,8 @@ fn cover(missing: &mut [bool], held: &[bool]) -> bool {
     helps
 }
 
-/// Returns true if `version` belongs to the head or one of its ancestors.
+/// Returns true if the write `version` belongs to the volume's current state or to a snapshot from which that state
+/// descends.
 fn is_on_path(cx: &Context, version: Version) -> bool {
     let table = &cx.views.table;
     table
@@ -759,7 +768,7 @@ fn is_on_path(cx: &Context, version: Version) -> bool {
         .is_some_and(|view| table.descends_from(table.head(), view))
 }
 
-/// Reduces a block list to runs of (block count, has data).
+/// Reduces a block list to extents of (block count, has data).
 fn with_data(runs: &[(u32, BlockChange)]) -> Vec<(u32, bool)> {
     let alike = runs.chunk_by(|a, b| (a.1 == BlockChange::Data) == (b.1 == BlockChange::Data));
     alike

@@ -11,14 +11,16 @@ use crate::frame::Class;
 use crate::message::Message;
 use crate::replication::attachment::context::Context;
 
-/// The copies sent before the group was served that may still reach their targets.
+/// Tracks the copies between replicas that were sent during the replica comparison at attach and may still reach their
+/// targets. A restarted comparison must include their sources.
 #[derive(Default)]
 pub(super) struct Repairs {
     /// Source member of each in-flight copy, by job id.
     open: BTreeMap<u64, Slot>,
-    /// Sources of the copies that will never get a response, but may still be applied.
+    /// Source members of the copies that will never get a response, but may still be applied on their targets.
     orphaned: SlotMask,
-    /// True if the source of such a copy has lost acknowledged writes (rule 27).
+    /// True if the source member of a copy that may still arrive has lost acknowledged writes, so comparing it no
+    /// longer reveals the version that the copy carries (rule 27).
     source_lost_commits: bool,
 }
 
@@ -45,14 +47,16 @@ impl Repairs {
         self.source_lost_commits |= self.sources().contains(slot);
     }
 
-    /// Returns true if comparing `members` finds versions at least as new as any delayed copy.
+    /// Returns true if `members` includes the source of every copy that may still arrive, and none of these sources has
+    /// lost writes. A comparison of `members` then finds versions at least as new as any such copy.
     pub(super) fn are_covered_by(&self, members: SlotMask) -> bool {
         !self.source_lost_commits && self.sources().minus(members).is_empty()
     }
 }
 
 impl Group {
-    /// Sends a job's copy request to its target, and tracks it if the group is not served yet.
+    /// Sends a job's copy request to its target. During the replica comparison at attach, also records the copy's
+    /// source, which a restarted comparison must include.
     pub(crate) fn send_copy(&mut self, cx: &mut Context, target: Slot, job: u64, copy: Message) {
         if !self.phase.is_serving() {
             let source = self.replicas[target].jobs[&job].source;
@@ -62,8 +66,9 @@ impl Group {
         self.send(cx, SlotMask::one(target), Class::Repair, copy, what);
     }
 
-    /// Returns true if comparing only `members` is safe despite delayed repair copies. If not, the group waits for the
-    /// other members or requests a new attachment.
+    /// Returns true if a replica comparison of only `members` is safe: no copy still in flight from an aborted
+    /// comparison can bring a newer version than they hold. If not, the group waits for the other members or requests a
+    /// new attachment.
     pub(super) fn may_compare(&mut self, cx: &mut Context, members: SlotMask) -> bool {
         if self.startup.repairs.are_covered_by(members) || cx.limits.late_repair_ignored() {
             return true;

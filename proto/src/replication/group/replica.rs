@@ -17,9 +17,9 @@ use crate::units::BlockRange;
 /// The role of a device in a group, as committed by meta.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// Member of the in-sync set `I`, which counts towards quorums.
+    /// Member of the in-sync set, which counts towards quorums.
     InSync,
-    /// Member of the joining set `J`, which is still being filled.
+    /// Joining member, which is still being filled with the group's data and does not count towards quorums.
     Joining,
     /// A former member, which may join again.
     Out,
@@ -31,31 +31,36 @@ pub(super) struct Replica {
     pub(super) role: Role,
     /// True if the device has acknowledged our `Join` on the current connection.
     pub(super) joined: bool,
-    /// The stable watermark that the device reported when it joined (rule 30).
+    /// The stable watermark (the version up to which all in-sync members have every write) that the device reported
+    /// when it joined (rule 30).
     pub(super) stable: Version,
-    /// Highest snapshot cut through which the replica is known to have every version.
+    /// Last write version included in the newest snapshot that this replica is known to hold completely.
     pub(super) synced_through: Version,
     /// Reason why the replica comparison at attach continues without this member, if it does (rule 31).
     pub(super) skipped: Option<SkipReason>,
     /// Dirty map: blocks for which this replica may be older than the newest acknowledged version (rule 14).
     pub(super) dirty: DirtyMap,
-    /// True if the replica's content is unknown until it has been compared with a complete member.
+    /// True if the replica's content is unknown until it has been compared with an up-to-date member.
     pub(super) stale: bool,
     /// True if the replica gets resync copies, which can overwrite higher versions, because it may hold writes that
     /// were never acknowledged (rule 21).
     pub(super) resync: bool,
-    /// True if the replica has lost acknowledged writes and has not been compared since (rule 27).
+    /// True if the replica has lost acknowledged writes and has not been compared with the other replicas since (rule
+    /// 27).
     pub(super) has_lost_commits: bool,
-    /// True if this attachment created the replica and has not compared it since.
+    /// True if this attachment created the replica and has not compared it with the other replicas since.
     pub(super) is_new: bool,
-    /// True if an early read timed out on this member, and it has not responded to one since.
+    /// True if a read issued during the replica comparison timed out on this member, and it has not responded to one
+    /// since. Further such reads don't wait for it.
     pub(super) is_late: bool,
     /// True if this joining member, a replacement for a missing one, holds never-acknowledged writes that must still be
     /// overwritten (rule 34).
     pub(super) higher: bool,
-    /// The running comparison of this replica with a complete member, while `stale` is set.
+    /// The running comparison of this replica's block versions with those of an up-to-date member, while `stale` is
+    /// set.
     pub(super) compare: Option<ResyncComparison>,
-    /// Progress of this replica's comparison: all earlier chunks are done. An interrupted comparison resumes here.
+    /// Progress of comparing this replica with an up-to-date member: all earlier chunks are done. An interrupted
+    /// comparison resumes here.
     pub(super) compared: ChunkIndex,
     /// In-flight copies to this replica, by job id. It still lacks their blocks, although they are no longer in
     /// `dirty`.
@@ -64,17 +69,17 @@ pub(super) struct Replica {
     pub(super) copy_paused: Option<Time>,
     /// Position in `dirty` from which to search for the next blocks to copy.
     pub(super) copy_from: (ChunkIndex, Layer, u32),
-    /// Position in a chunk up to which long holes have been found and sent. The remaining dirty blocks before it are
-    /// copied as data.
+    /// Position in a chunk up to which the source has been scanned for absent or zero ranges, which are copied without
+    /// data. The blocks before it that this replica still lacks are copied as data.
     pub(super) holes_scanned: Option<(ChunkIndex, Layer, u32)>,
     /// Number of blocks copied to this replica since its last comparison began.
     pub(super) copied_blocks: u64,
     /// Blocks that this replica stores but can't read (rule 36).
     pub(super) damaged: DamagedBlocks,
-    /// True if this replica may hold a good copy of blocks that are marked as lost. All members are compared as soon as
-    /// it is in sync and reachable (rule 38).
+    /// True if this replica may hold a good copy of blocks that the other members can't read. As soon as it is in sync
+    /// and reachable, all replicas are compared again to recover them (rule 38).
     pub(super) may_hold_lost_blocks: bool,
-    /// True if this member has timed out on a list or read request needed to fill another member.
+    /// True if this member has timed out on a request to list or read blocks that are to be copied to another member.
     pub(super) unresponsive: bool,
     /// Number of consecutive copy reads from this member that were corrupted in transit.
     pub(super) corrupt_reads: u64,
@@ -202,12 +207,13 @@ impl Replica {
         };
     }
 
-    /// Marks the replica as trustworthy again, because it was compared and has everything that the others have.
+    /// Marks the replica as trustworthy again, because it was compared with the other replicas and has everything that
+    /// they have.
     pub(super) fn trust(&mut self) {
         (self.has_lost_commits, self.is_new) = (false, false);
     }
 
-    /// Marks the replica's content as unknown, so that it is compared with a complete member.
+    /// Marks the replica's content as unknown, so that it is resynced by comparison with an up-to-date member.
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
         (self.compare, self.compared) = (None, ChunkIndex(0));
@@ -215,8 +221,9 @@ impl Replica {
         self.copied_blocks = 0;
     }
 
-    /// Returns the next dirty run to copy to this replica. It is limited to `max` blocks where long holes have already
-    /// been searched for; elsewhere the entire run is returned.
+    /// Returns the next missing extent to copy to this replica. If that part of the source was already scanned for
+    /// absent or zero ranges, the extent is limited to `max` blocks; otherwise it is returned whole, so that it can be
+    /// scanned first.
     pub(super) fn next_run(&self, max: u32) -> Option<(Layer, BlockRange)> {
         let (chunk, layer, block) = self.copy_from;
         let (layer, range) = self.dirty.run_from(chunk, layer, block, max)?;
@@ -242,13 +249,14 @@ impl Replica {
         !self.stale && !self.higher && self.dirty.is_empty() && self.jobs.is_empty()
     }
 
-    /// Returns true if the replica is known to be up to date for `range` in `layer`, apart from writes in flight.
+    /// Returns true if the replica is known to be up to date for `range` in the snapshot or head `layer`, apart from
+    /// writes in flight.
     pub(super) fn holds(&self, layer: Layer, range: BlockRange) -> bool {
         self.holds_all(range, |other| other == layer)
     }
 
-    /// Returns true if the replica is known to be up to date for `range` in every layer that satisfies `matches_key`,
-    /// apart from writes in flight.
+    /// Returns true if the replica is known to be up to date for `range` in every layer (snapshot or head) that
+    /// satisfies `is_meant`, apart from writes in flight.
     pub(super) fn holds_all(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.stale
             && !self.dirty.intersects_any(range, &is_meant)

@@ -22,11 +22,11 @@ pub(crate) enum GroupQuery {
     Read { read: u64 },
     /// Serve a guest's read before the replica comparison has finished.
     EarlyRead { read: u64 },
-    /// List block versions, for the comparison of all members.
+    /// List block versions, for the comparison of all the group's replicas.
     Reconcile { id: u64 },
-    /// List block versions, for the comparison of `target` with a complete member.
+    /// List block versions, to resync `target` by comparing it with an up-to-date member.
     Compare { target: Slot, id: u64 },
-    /// List a range that `target` lacks, to find the holes in it.
+    /// List a range that `target` lacks, to find its absent or zero blocks, which can be copied without data.
     HoleScan { target: Slot, job: u64 },
     /// Read blocks in order to copy them to `target`.
     CopyRead { target: Slot, job: u64 },
@@ -34,9 +34,10 @@ pub(crate) enum GroupQuery {
     CopyFetch { target: Slot, job: u64 },
     /// Write the blocks of a copy job.
     CopyWrite { target: Slot, job: u64 },
-    /// List a range of a clone, to find the origin blocks that flattening must still copy.
+    /// List a range of a clone, to find the blocks that must still be copied from its origin snapshot to make it
+    /// independent (flattening).
     Holes { id: u64 },
-    /// Write blocks that flattening has read from the clone's origin.
+    /// Write blocks read from a clone's origin snapshot into the clone, to make it independent (flattening).
     Fill { id: u64 },
 }
 

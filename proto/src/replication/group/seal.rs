@@ -1,4 +1,5 @@
-//! Joins sealed devices to a group (rules 3, 4 and 6), and moves the group through its phases until it is served.
+//! Joins devices to a group once they are sealed, that is, have recorded this holder's generation (rules 3, 4 and 6).
+//! Moves the group through its phases, from attach through the replica comparison to normal I/O.
 
 use super::compare::Comparison;
 use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask, StartupState, Step};
@@ -12,21 +13,22 @@ use crate::replication::attachment::describe::DescriptorSync;
 use crate::time::Time;
 
 impl Group {
-    /// Handles a member's device becoming sealed for our generation, by sending it a `Join`.
+    /// Handles a member's device having durably recorded our generation, by sending it a `Join` request for this group.
     pub(crate) fn member_sealed(&mut self, cx: &mut Context, slot: Slot) {
         self.join(cx, slot);
         self.update_phase(cx);
     }
 
-    /// Joins the members whose devices are already sealed, for a group that was just added to the attachment.
+    /// For a group that was just added to the attachment, sends `Join` to the members whose devices have already
+    /// recorded our generation.
     pub(crate) fn join_sealed_members(&mut self, cx: &mut Context) {
         for slot in self.slots(|replica| cx.members[replica.member].sealed).iter() {
             self.member_sealed(cx, slot);
         }
     }
 
-    /// Sends `Join` to a member that needs it, once its device is sealed and has the descriptor. At most one `Join` per
-    /// member is in flight.
+    /// Sends `Join`, which carries the group configuration, to a member that needs it, once its device has recorded our
+    /// generation and stored the volume descriptor. At most one `Join` per member is in flight.
     pub(crate) fn join(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &self.replicas[slot];
         let role = match replica.role {
@@ -109,8 +111,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Restarts the comparison with all members if the one in `slot` has become available while the others, already
-    /// equal, were only waiting for its ejection.
+    /// Restarts the replica comparison with all members if the one in `slot` has become available while the others,
+    /// already in sync with each other, were only waiting for its ejection.
     pub(super) fn include_late_member(&mut self, cx: &mut Context, slot: Slot) {
         if self.is_late_arrival(cx, slot) {
             self.startup.restarts += 1;
@@ -118,8 +120,8 @@ impl Group {
         }
     }
 
-    /// Returns true if the member in `slot` was the last missing in-sync member, the others are already equal, and its
-    /// ejection has not been proposed to meta yet.
+    /// Returns true if the member in `slot` was the last in-sync member missing from the replica comparison, the others
+    /// already hold identical block versions, and its ejection has not been proposed to meta yet.
     fn is_late_arrival(&self, cx: &Context, slot: Slot) -> bool {
         let unasked = self.change.is_none_or(|change| change.step == Step::Planned);
         let patient = self.startup.restarts < cx.limits.reconcile_restarts_max || !cx.is_meta_fresh();
@@ -146,7 +148,7 @@ impl Group {
     }
 
     /// Starts the replica comparison once all members are available or the missing ones have timed out. Requires that
-    /// enough members are sealed (rule 6).
+    /// enough members have recorded our generation to fence older holders (rule 6).
     fn start_compare_if_ready(&mut self, cx: &mut Context) {
         if self.change.is_some_and(|change| change.step == Step::Planned) {
             self.change = None;

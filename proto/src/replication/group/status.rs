@@ -31,7 +31,8 @@ impl Group {
         }
     }
 
-    /// Returns the chunk index reached by the slowest running comparison; `None` if none is running.
+    /// Returns the chunk index reached by the slowest running comparison of the group's replicas; `None` if none is
+    /// running.
     fn compared_chunks(&self) -> Option<u32> {
         let stale = self.replicas.values().filter(|replica| replica.stale);
         let all = self.phase.comparison().map(|comparison| comparison.chunk());

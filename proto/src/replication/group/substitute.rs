@@ -1,17 +1,17 @@
-//! Replaces missing in-sync members with another device, a *stand-in* (rules 33, 34 and 47). At attach, fewer than a
-//! write quorum `W` of the in-sync set `I` may be available. These are too few to eject the others (rule 20), so the
-//! group can't be served (rule 11). But if they form a seal quorum (rule 6), they hold every acknowledged write. A
-//! device outside `I` can then be made equal to them and admitted, after which the missing members can be ejected.
+//! Replaces missing in-sync members with a substitute device (rules 33, 34 and 47). At attach, fewer than a write
+//! quorum of the in-sync members may be available. These are too few to eject the others (rule 20), so the group can't
+//! start normal I/O (rule 11). But if they overlap every write quorum (rule 6), they hold every acknowledged write.
+//! Another device can then be synced from them and admitted, after which the missing members can be ejected.
 //!
-//! 1. The available members of `I` are compared as usual. Once equal, they are called *level*.
+//! 1. The available in-sync members are compared as usual, until they hold identical block versions.
 //! 2. A joining device is compared with them, and gets the blocks it lacks as *repair* copies. These never roll a block
 //!    back. A missing member that returns now can therefore still be included in a restarted comparison, and may
 //!    contribute newer versions.
 //! 3. The joining device may hold writes that were never acknowledged. They must be overwritten by resync copies (rule
 //!    21), which could undo newer versions from a returning member. From then on the missing members are therefore
 //!    *ignored* until they are ejected.
-//! 4. Once the joining device is equal, it is admitted (rules 19 and 22). Then all members are compared again, and the
-//!    missing ones are ejected.
+//! 4. Once the joining device has caught up, it is admitted (rules 19 and 22). Then all members are compared again, and
+//!    the missing ones are ejected.
 //! 5. An ignored member may return before that and be needed, because the joining device may be full or lost. This
 //!    attachment can't use the member again, since a delayed resync copy could undo its newer versions. Devices reject
 //!    such a copy once they know a newer generation (rule 3), so a new attachment takes over, which ignores no member
@@ -23,9 +23,9 @@ use crate::replication::attachment::context::Context;
 use crate::time::Time;
 
 impl Group {
-    /// Returns the compared in-sync members if they are equal but too few to eject the others, so that a replacement
-    /// device is needed. If some block is unreadable on all of them, first waits for the missing members, which may
-    /// have it.
+    /// Returns the in-sync members available at attach, if they now hold identical block versions but are too few for
+    /// the missing members to be ejected, so that a replacement device is needed. If some block is unreadable on all of
+    /// them, first waits for the missing members, which may have it.
     pub(super) fn equal_minority(&self, cx: &Context) -> Option<SlotMask> {
         let reconcile = self.phase.comparison().filter(|reconcile| reconcile.is_merged())?;
         let level = reconcile.participants();
@@ -41,8 +41,9 @@ impl Group {
             || self.replicas.keys().any(|slot| self.may_rejoin(cx, slot))
     }
 
-    /// Returns the number of in-sync members needed to continue without the others: a seal quorum if a replacement
-    /// device is available, otherwise enough to eject the others.
+    /// Returns the number of in-sync members needed at attach to continue without the others. If a replacement device
+    /// is available, it is enough that they overlap every write quorum; otherwise they must also be enough for the
+    /// others to be ejected.
     pub(super) fn needed_to_continue(&self, cx: &Context) -> usize {
         match self.has_substitute(cx) {
             true => cx.settings.quorums.seal(self.in_sync.len()),
@@ -50,7 +51,8 @@ impl Group {
         }
     }
 
-    /// Restarts the comparison if a member was skipped in favour of a replacement device that is no longer available.
+    /// Restarts the replica comparison if a member was excluded from it in favour of a replacement device that is no
+    /// longer available.
     pub(super) fn recall_skipped(&mut self, cx: &mut Context) {
         if !self.lost.is_empty() {
             // The wait for missing members that may hold lost blocks may have expired.
@@ -66,8 +68,9 @@ impl Group {
         }
     }
 
-    /// Returns the ignored members that have reconnected while the group is not served (rule 47). Empty while meta may
-    /// be admitting their replacement.
+    /// Returns the members that this attachment had written off in favour of a replacement device, and that have
+    /// reconnected before the group could start normal I/O (rule 47). Empty while meta may be admitting their
+    /// replacement.
     pub(super) fn returned(&self, cx: &Context) -> SlotMask {
         let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
         let is_over = matches!(self.phase, Phase::Serving | Phase::Fenced);
@@ -77,7 +80,8 @@ impl Group {
         self.joined().and(self.ignored)
     }
 
-    /// Requests a new attachment if ignored members have returned.
+    /// Requests a new attachment if members have returned that this one had written off in favour of a replacement
+    /// device. Only a new generation may use them again.
     pub(super) fn renew_if_returned(&mut self, cx: &mut Context) {
         if !self.returned(cx).is_empty() {
             cx.actions.push_back(Action::Renew);
@@ -124,8 +128,9 @@ impl Group {
         Some((in_sync, joining.or(SlotMask::one(slot))))
     }
 
-    /// Starts ignoring the missing in-sync members as soon as only resync copies can make a joining member equal (rule
-    /// 34).
+    /// Starts ignoring the missing in-sync members once their replacement device can catch up only by having
+    /// unacknowledged writes rolled back. Such a rollback could also undo newer versions from a member that returned
+    /// meanwhile (rule 34).
     pub(super) fn ignore_missing(&mut self, cx: &mut Context) {
         let Some(level) = self.equal_minority(cx) else { return };
         if !cx.is_meta_fresh() {

@@ -23,7 +23,8 @@ use crate::units::BlockRange;
 pub(super) enum Undo {
     /// Reading the old content from members that rejected the write. Holds those that have not responded yet.
     Reading(SlotMask),
-    /// Reading this range from the clone's origin, because it was never written in the clone.
+    /// Reading the old content of this range from the clone's origin snapshot, because it was never written in the
+    /// clone.
     Origin(OriginRead, BlockRange),
     /// Rewriting the old content under a newer version.
     Writing {
@@ -36,9 +37,10 @@ impl Group {
     /// Returns the members that must receive `write` before the others: those that were recently full, if the quorum
     /// needs them.
     ///
-    /// If they reject it, nothing has to be undone. That matters when the head inherits blocks from a snapshot or
-    /// origin: 1. Members b and c are full, while a accepts writes. 2. Each undo takes new space from their reserve. 3.
-    /// The reserve runs out, and the guest hangs.
+    /// If they reject it, no other member has it, so nothing has to be undone. That matters when the volume shares
+    /// blocks with a snapshot or clone origin, because an undo then takes new space: 1. Members b and c are full, while
+    /// a accepts writes. 2. Each undo takes space from the reserve of b and c. 3. The reserve runs out, and the guest
+    /// hangs.
     pub(super) fn first_recipients(&self, cx: &Context, write: &WriteState) -> Option<SlotMask> {
         let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
         // Hold the others back only briefly: a member that still lacks a write can't be a copy source, and the quorum
@@ -127,7 +129,8 @@ impl Group {
     }
 
     /// Returns the members from which to read the content that a rejected write replaced; empty if no member is certain
-    /// to have it. Before the group is served a seal quorum, `S(I)`, is required, as for an early read (rule 71).
+    /// to have it. Until the replica comparison has finished, no single member is known to be up to date, so enough
+    /// members to overlap every write quorum must be read (rule 71).
     fn old_sources(&self, cx: &Context, seq: u64) -> SlotMask {
         let write = &self.io.writes[&seq];
         let layer = write.layer;
@@ -204,7 +207,8 @@ impl Group {
         }
     }
 
-    /// Continues the undo of a rejected write that was waiting for the origin read `read`, if there is one.
+    /// Continues the undo of a rejected write that was waiting for `read`, a read of its old content from the clone's
+    /// origin snapshot. Does nothing if there is no such write.
     pub(super) fn undo_origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         let requester = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
             Some(Undo::Origin(origin_read, range)) if origin_read == read => Some((*seq, range)),
@@ -221,8 +225,8 @@ impl Group {
         self.restore_old_content(cx, seq, old);
     }
 
-    /// Records that one restoring write is durable on a quorum. After the last one, fails the original write with
-    /// `NoSpace`.
+    /// Records that one of the writes that restore the old content of rejected write `seq` is durable on a quorum.
+    /// After the last one, fails the rejected write with `NoSpace`.
     pub(super) fn undone_part(&mut self, cx: &mut Context, seq: u64) {
         let write = self.io.writes.get_mut(&seq).expect("it is being undone");
         let Some(Undo::Writing { left }) = &mut write.undo else {

@@ -1,5 +1,6 @@
-//! A group's handling of snapshots: choosing the cut, tracking the cut through which each replica is synced, and
-//! merging deleted views (rules V9, V14 and V16).
+//! A group's handling of snapshots: choosing the cut (the last write version that a snapshot includes), tracking which
+//! snapshots each replica holds completely, and passing a deleted snapshot's state to its successor (rules V9, V14 and
+//! V16).
 
 use super::{Group, Role, Slot};
 use crate::ids::{Layer, Seq, Version};
@@ -9,8 +10,9 @@ use crate::replication::attachment::context::Context;
 use crate::views::ViewTable;
 
 impl Group {
-    /// Returns the lowest write number at which a snapshot can close the head. Reserves numbers for undoing every
-    /// unacknowledged write (rule 40).
+    /// Returns the lowest write sequence number that can serve as a new snapshot's cut (the upper bound of the writes
+    /// it includes). Leaves unused numbers below it, so that every unacknowledged write can still be undone within the
+    /// snapshot (rule 40).
     pub(crate) fn lowest_cut(&self) -> u64 {
         let blocks = self
             .io
@@ -20,8 +22,8 @@ impl Group {
         self.next_seq + blocks.map(u64::from).sum::<u64>()
     }
 
-    /// Makes new writes continue above the snapshot cut `cut`. The skipped write numbers are reserved for undoing
-    /// earlier writes.
+    /// Makes new writes use sequence numbers above `cut`, the upper bound of the writes that a new snapshot includes.
+    /// The skipped numbers are reserved for undoing earlier writes that fail for lack of space.
     pub(crate) fn continue_above(&mut self, cx: &mut Context, cut: Seq) {
         self.below_cut = self.next_seq..cut.get() + 1;
         self.next_seq = self.below_cut.end;
@@ -30,21 +32,22 @@ impl Group {
         }
     }
 
-    /// Returns true if the group is served and every write numbered up to `cut` has finished.
+    /// Returns true if the group has finished its replica comparison, and every write with a sequence number up to
+    /// `cut` has been acknowledged.
     pub(crate) fn has_ended_writes(&self, cut: Seq) -> bool {
         let mut below = self.io.writes.iter().take_while(|(seq, _)| **seq <= cut.get());
         self.phase.is_serving() && !self.awaits_renewal && below.all(|(_, write)| write.acknowledged)
     }
 
-    /// Computes the mark to send to a device: the highest cut through which its replica has every version. `None`
-    /// leaves the device's current mark unchanged.
+    /// Computes the mark that tells a device which snapshots its replica holds completely: the cut (last included write
+    /// version) of the newest such snapshot. `None` leaves the device's current mark unchanged.
     ///
-    /// The mark never exceeds the last cut of the current table, because a device ignores such a mark (rule T3).
-    /// Without this limit:
+    /// The mark never exceeds the cut of the newest snapshot that still exists, because a device ignores such a mark
+    /// (rule T3). Without this limit:
     ///
     /// 1. Snapshots A and B are taken. The replica has all their blocks, but its device misses both marks.
     /// 2. B is deleted. The holder sends the cut of B as the mark, and the device ignores it.
-    /// 3. The holder considers the table applied, and the device never serves A.
+    /// 3. The holder considers the device up to date, and the device never serves A.
     pub(crate) fn mark(&mut self, cx: &Context, slot: Slot) -> Option<Version> {
         let replica = &mut self.replicas[slot];
         if replica.role != Role::InSync || replica.stale {
@@ -75,8 +78,8 @@ impl Group {
         (mark > Version::ZERO).then_some(mark)
     }
 
-    /// Returns true if every in-sync member has durably stored the view table and a mark covering the last cut, and has
-    /// removed all pages of deleted views.
+    /// Returns true if every in-sync member has durably stored the current table of snapshots, has recorded that it
+    /// holds the newest snapshot completely, and has removed all index pages of deleted snapshots.
     pub(crate) fn has_applied_views(&self, cx: &Context) -> bool {
         self.in_sync.iter().all(|slot| {
             let viewing = &cx.members[self.member_at(slot)].view_sync;
@@ -85,15 +88,16 @@ impl Group {
         })
     }
 
-    /// Returns true if every member has removed all pages of deleted views, and no device is about to become a member
-    /// (rule V15).
+    /// Returns true if every member has removed all index pages of deleted snapshots, and no device is about to become
+    /// a member (rule V15).
     pub(crate) fn is_cleaned_up(&self, cx: &Context) -> bool {
         let is_tidy = |slot| cx.members[self.member_at(slot)].view_sync.is_cleaned_up();
         self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
     }
 
-    /// Moves all state about views deleted since the table `old` to the views that inherit their blocks (rule V14), and
-    /// invalidates in-flight lists and copies (rule V16). Sends nothing, because the new table must be sent first.
+    /// Moves all state about snapshots deleted since the table `old`, such as the blocks that members lack, to the
+    /// snapshot or head that inherits their blocks (rule V14). Invalidates in-flight block listings and copies (rule
+    /// V16). Sends nothing, because the new table must be sent first.
     pub(crate) fn merge_views(&mut self, cx: &mut Context, old: &ViewTable) {
         let table = cx.views.table.clone();
         let heir = |layer: Layer| table.view_of_layer(layer);

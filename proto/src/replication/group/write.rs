@@ -20,16 +20,19 @@ use crate::units::BlockRange;
 pub(super) enum Waiter {
     /// An operation submitted by the volume layer.
     Op(OpToken),
-    /// The rejected write with this number, part of whose old content this write restores.
+    /// The write with this sequence number, which failed for lack of space. This write restores part of the content
+    /// that it replaced.
     Undo(u64),
-    /// The early read with this id, part of whose result this write writes back.
+    /// The read with this id, issued during the replica comparison. This write rewrites part of the read's result on a
+    /// quorum, so that later reads return the same data.
     Read(u64),
 }
 
 /// State of a write that is unacknowledged or still awaits some member's response.
 pub(super) struct WriteState {
     pub(super) waiter: Waiter,
-    /// The view that the write belongs to, in the current view table.
+    /// Layer number of the snapshot or writable head that the write belongs to. Updated when that snapshot is deleted
+    /// and its blocks pass to its successor.
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) bytes: u64,
@@ -165,8 +168,8 @@ impl Group {
         self.schedule_health_check(cx);
     }
 
-    /// Sends a write to the members in its `unsent` set. A member that is behind gets it only if the others can't form a
-    /// quorum.
+    /// Sends a write to the members in its `unsent` set. A member that has fallen behind, with too many unanswered
+    /// writes, gets it only if the others can't form a quorum.
     pub(super) fn send_write(&mut self, cx: &mut Context, seq: u64) {
         let Some(write) = self.io.writes.get(&seq) else { return };
         let Some(message) = write.message.as_ref().filter(|_| write.undo.is_none()) else {
@@ -266,11 +269,10 @@ impl Group {
         }
     }
 
-    /// Counts a write request to a member as finished, whatever its outcome. Returns true if the member thereby stops
-    /// being behind.
+    /// Counts a write request to a member as finished, whatever its outcome. Returns true if the member was excluded
+    /// from new writes for having too many outstanding, and may now receive them again.
     ///
-    /// Rejections count too. A member that is behind may get no further write, so it would otherwise stay behind
-    /// forever.
+    /// Rejections count too. An excluded member may get no further write, so it would otherwise stay excluded forever.
     fn ends_being_behind(&mut self, cx: &mut Context, slot: Slot) -> bool {
         let resume_at = cx.limits.lag_ops_max / 8;
         let replica = &mut self.replicas[slot];
@@ -284,7 +286,8 @@ impl Group {
     }
 
     /// Handles a write that a member rejected temporarily or whose connection closed. An unacknowledged write is resent
-    /// after a pause or once the member has rejoined; an acknowledged one is marked dirty.
+    /// after a pause or once the member has rejoined. For an acknowledged one, its blocks are recorded as missing on
+    /// the member, and copied later.
     pub(super) fn write_lost(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
         self.ends_being_behind(cx, slot);
         let Some(write) = self.io.writes.get_mut(&seq) else {
@@ -383,7 +386,7 @@ impl Group {
         }
     }
 
-    /// Reports a write's result to its waiter.
+    /// Reports a write's result to the operation, undo or read that started it.
     pub(super) fn end_write(&mut self, cx: &mut Context, waiter: Waiter, result: Result<(), OpError>) {
         match waiter {
             Waiter::Op(op) => cx.done(op, result.map(|()| Outcome::Written)),
@@ -403,7 +406,8 @@ impl Group {
         self.log_behind(cx, slot);
     }
 
-    /// Stops waiting for a member's responses to acknowledged writes, and marks their blocks as dirty on it.
+    /// Stops waiting for a member's responses to writes that are already acknowledged to the guest, and records their
+    /// blocks as missing on it, to be copied later.
     pub(super) fn stop_awaiting_writes(&mut self, slot: Slot) {
         let pending: Vec<(Layer, BlockRange)> = {
             let writes = self.io.writes.values();
@@ -421,14 +425,15 @@ impl Group {
         );
     }
 
-    /// Returns the last version assigned. All future writes to the head get higher ones.
+    /// Returns the last write version that this group has assigned. All future guest writes get higher ones.
     pub(super) fn last_version(&self, cx: &Context) -> Version {
         let last = Seq::new(self.next_seq - 1).expect("write numbers are bounded");
         Version::new(cx.holder.generation, last)
     }
 
-    /// Returns true if a comparison may skip `version`, because the dirty maps already record which members lack it.
-    /// That holds for a finished write that started after the comparison did, that is, above `cut`.
+    /// Returns true if a replica comparison may skip blocks of `version`, because the holder has already recorded which
+    /// members lack them. That holds for a finished write that started after the comparison did; `cut` is the last
+    /// version assigned before that start.
     ///
     /// An unacknowledged write is compared like any other version (rule 71). Otherwise: 1. Write `u` is acknowledged by
     /// members a and c. 2. Write `v` replaces it on a, and is in flight to b. 3. The comparison skips the block, and c

@@ -63,7 +63,8 @@ pub(super) struct SystemCalls {
 pub(super) struct Engine {
     backend: Backend,
     lock: Option<DeviceLock>,
-    /// Present only if the device is used through the page cache.
+    /// Queue that runs flushes one at a time, so that none misses a writeback error. Present only if the device is used
+    /// through the page cache.
     syncs: Option<SyncQueue>,
 }
 
@@ -83,8 +84,9 @@ macro_rules! dispatch {
 }
 
 impl Engine {
-    /// Creates an engine for the calling thread. With [`IoEngineSetting::Auto`] each thread falls back on its own,
-    /// because the limit of locked memory may suffice for some rings and not for all.
+    /// Creates an I/O engine for the calling thread. With [`IoEngineSetting::Auto`] each thread decides separately
+    /// whether to fall back from io_uring to worker threads, because the limit on locked memory may suffice for some
+    /// io_uring instances and not for all.
     pub(super) fn new(setting: IoEngineSetting) -> Result<Engine, EngineError> {
         static LOG_FALLBACK: Once = Once::new();
         let (backend, fallback) = Backend::new(setting)?;
@@ -150,7 +152,7 @@ impl Engine {
         dispatch!(&mut self.backend, receive(conn, socket, target));
     }
 
-    /// Submits a send of these buffers, in order.
+    /// Submits a send of the buffers `pieces`, in order, on `socket`.
     pub(super) fn send(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, pieces: Vec<Bytes>) {
         dispatch!(&mut self.backend, send(conn, socket, pieces));
     }
@@ -211,7 +213,8 @@ impl Drop for Engine {
 }
 
 impl Backend {
-    /// Returns the backend, and the reason if it is a fallback.
+    /// Creates the backend that `setting` selects. If `auto` had to fall back to worker threads, also returns the
+    /// reason why io_uring is unavailable.
     fn new(setting: IoEngineSetting) -> Result<(Backend, Option<IoUringUnavailable>), EngineError> {
         let fallback = match setting {
             IoEngineSetting::Threads => None,

@@ -108,7 +108,7 @@ enum InFlight {
 pub(super) struct Ring {
     ring: IoUring,
     in_flight: Slab<InFlight>,
-    /// Entries that did not fit in the submission queue.
+    /// Submission entries that did not fit in the io_uring submission queue, and wait to be added to it.
     overflow: VecDeque<squeue::Entry>,
     /// Number of `io_uring_enter` calls so far.
     enters: u64,

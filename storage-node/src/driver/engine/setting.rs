@@ -80,7 +80,8 @@ impl FromStr for IoEngineSetting {
 pub struct EngineChoice {
     /// The engine that a device would use.
     pub engine: IoEngine,
-    /// The reason why `auto` fell back to threads. `None` if there was no fallback.
+    /// The reason why io_uring is unavailable, if the setting `auto` fell back to the `threads` engine. `None` if there
+    /// was no fallback.
     pub fallback: Option<IoUringUnavailable>,
 }
 

@@ -34,16 +34,17 @@ use crate::host::ConnId;
 
 /// The epoll key of the eventfd that workers signal. Sockets use their connection id, which counts from zero.
 const DISK_KEY: u64 = u64::MAX;
-/// The epoll key of the owner's eventfd.
+/// The epoll key of the eventfd through which other threads wake the thread that owns this engine.
 const WAKE_KEY: u64 = u64::MAX - 1;
 
 pub(super) struct Threads {
     epoll: OwnedFd,
     events: Vec<epoll::Event>,
     sockets: BTreeMap<ConnId, SocketOperations>,
-    /// The owner's eventfd, while a read of it is in flight.
+    /// The eventfd through which other threads wake this engine's thread. Set while the engine is waiting for it to be
+    /// signalled.
     wake: Option<Rc<OwnedFd>>,
-    /// A failure to register the owner's eventfd, which the next wait returns.
+    /// Error from registering the wake-up eventfd with epoll. The next submit or wait call returns it.
     wake_error: Option<Errno>,
     /// Completed socket operations and wake-ups.
     completions: VecDeque<Completion>,
@@ -246,7 +247,8 @@ impl Threads {
         })
     }
 
-    /// Arms the socket for its remaining operations. If epoll refuses, they fail, which closes only this connection.
+    /// Registers a socket with epoll for its pending receive and send `operations`. If registration fails, they
+    /// complete with the error, which closes only this connection.
     fn watch(&mut self, conn: ConnId, operations: SocketOperations) {
         let mut interest = EventFlags::empty();
         interest.set(EventFlags::IN, operations.receive.is_some());
@@ -267,7 +269,8 @@ impl Threads {
         }
     }
 
-    /// Requests one event for a descriptor, and registers the descriptor if this is its first.
+    /// Registers `fd` with epoll for a single (`EPOLLONESHOT`) notification of `interest`, or re-arms it if it is
+    /// already registered.
     fn arm(&mut self, fd: &OwnedFd, key: u64, interest: EventFlags) -> Result<(), Errno> {
         let data = EventData::new_u64(key);
         let flags = interest | EventFlags::ONESHOT;

@@ -1,5 +1,5 @@
-//! Adaptive queue depth limit: the number of requests that the store may have in flight for *loud* guests (those with
-//! much I/O outstanding), and for each other traffic class. *Quiet* guests are exempt.
+//! Adaptive queue depth limit: the number of requests that the store may have in flight for *heavy* guests (those with
+//! much I/O outstanding), and for each other traffic class. *Light* guests are exempt.
 //!
 //! A low depth costs throughput, because fewer writes share a commit, so the depth shrinks only while that can help
 //! some guest. High service times alone are not a reason: they also rise with a single guest's own load, and with the
@@ -27,22 +27,25 @@ pub(super) struct DepthLimiter {
     interval_end: Time,
     /// Load of each volume that had a guest request in the store within the last [`GUEST_KEPT`].
     guests: BTreeMap<VolumeId, GuestLoad>,
-    /// Whether a repair request was submitted to the store in the current interval.
+    /// Whether a repair request (such as a copy between replicas) was submitted to the store in the current measurement
+    /// interval.
     has_copies: bool,
-    /// Read and write service times of quiet (lightly loaded) guests.
+    /// Read and write latencies in the store of light guests, those with little I/O outstanding.
     light: [ServiceTimes; 2],
-    /// Read and write service times of loud (heavily loaded) guests.
+    /// Read and write latencies in the store of heavy guests, those with much I/O outstanding.
     heavy: [ServiceTimes; 2],
 }
 
 #[derive(Default)]
 struct GuestLoad {
-    /// Total cost of the guest's requests in flight in the store.
+    /// Total scheduling cost (estimated device time, in blocks) of the guest's requests in flight in the store.
     in_store: u64,
-    /// Peak total cost of the guest's queued and in-flight requests, in the current and in the previous interval.
+    /// Peak total scheduling cost (estimated device time, in blocks) of the guest's queued and in-flight requests, in
+    /// the current and in the previous measurement interval.
     peaks: [u64; 2],
     last_request: Time,
-    /// Total cost of the guest's requests completed in the current interval.
+    /// Total scheduling cost (estimated device time, in blocks) of the guest's requests completed in the current
+    /// measurement interval.
     served: u64,
     /// Sum of the service times of the guest's requests completed in the current interval.
     waited_nanos: u64,
@@ -53,8 +56,8 @@ struct ServiceTimes {
     /// The most recent service times of the current interval, as a ring buffer.
     samples: Vec<Duration>,
     count: usize,
-    /// The lowest p90 service time measured when a lower queue depth could not have improved it, and the time of that
-    /// measurement.
+    /// Baseline against which current latency is judged, and the time it was measured. It is the lowest 90th-percentile
+    /// latency among the intervals in which a lower queue depth could not have helped.
     baseline: Option<(Duration, Time)>,
 }
 
@@ -85,8 +88,8 @@ impl DepthLimiter {
             .is_some_and(|guest| guest.peak() >= self.medium.heavy_cost())
     }
 
-    /// Records a request submitted to the store. `backlog` is the cost of the requests still queued behind it. Returns
-    /// whether the request counts against the depth limit.
+    /// Records a request submitted to the store. `cost` is its estimated device time in blocks, and `backlog` that of
+    /// the volume's requests still queued behind it. Returns whether the request counts against the queue depth limit.
     pub(super) fn record_submit(&mut self, now: Time, (volume, class): QueueKey, cost: u64, backlog: u64) -> bool {
         if class != Class::Guest {
             self.has_copies |= class == Class::Repair;
@@ -176,8 +179,9 @@ impl DepthLimiter {
         })
     }
 
-    /// Whether the loud guests have different floors or weights. These take effect only if requests queue in the
-    /// scheduler, which needs a low depth.
+    /// Whether the heavy guests (those with much I/O outstanding) differ in their guaranteed IOPS or scheduling
+    /// weights. These settings take effect only if requests queue in the scheduler, which needs a low queue depth
+    /// limit.
     fn has_unequal_shares(&self, shares: &Shares) -> bool {
         let mut all = self
             .heavy_guests()
@@ -202,11 +206,12 @@ impl ServiceTimes {
         self.count += 1;
     }
 
-    /// Ends the measurement interval, and returns whether its p90 service time was too high.
+    /// Ends the measurement interval, and returns whether its 90th-percentile latency was too high compared with the
+    /// baseline, the lowest such latency seen recently.
     ///
-    /// Only an interval with `is_best_case` sets the baseline, and without a baseline the depth shrinks until there is
-    /// one. Otherwise: 1. A heavy writer runs for a minute. 2. The lowest p90 of that minute is a bad one. 3. It counts
-    /// as normal.
+    /// `is_best_case` means that a lower queue depth could not have helped in this interval. Only such an interval sets
+    /// the baseline, and without a baseline the depth shrinks until there is one. Otherwise: 1. A heavy writer runs for
+    /// a minute. 2. Even the lowest latency of that minute is high. 3. It counts as normal.
     fn end_interval(&mut self, now: Time, is_best_case: bool) -> bool {
         if std::mem::take(&mut self.count) == 0 {
             return false;

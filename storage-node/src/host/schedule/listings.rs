@@ -10,13 +10,17 @@ use crate::host::limits::{DEPTH_INTERVAL, LIST_PAUSE_FACTOR, LIST_PAUSE_MAX};
 
 #[derive(Default)]
 pub(super) struct ListingThrottle {
-    /// Number of listings in flight in the store.
+    /// Number of block listings (requests that list a replica's block versions, for comparing replicas) in flight in
+    /// the store.
     in_store: usize,
-    /// Start time of the current round of listings.
+    /// Start time of the current round of block listings. While guests are active, listings are submitted in rounds
+    /// with pauses between them.
     round_began: Time,
-    /// Earliest time at which the next round of listings may begin.
+    /// Earliest time at which the next round of block listings (for comparing replicas) may begin while guests are
+    /// active.
     pause_ends: Time,
-    /// Time until which guests count as active.
+    /// Time until which guests count as active, so that block listings are throttled. Each completed guest request
+    /// extends it.
     guests_until: Time,
 }
 

@@ -56,7 +56,8 @@ pub(super) struct Permit {
     is_write: bool,
     /// Whether the request is a block listing for a comparison of replicas.
     is_list: bool,
-    /// Whether the request counts against the queue depth limit. Requests of lightly loaded (*quiet*) guests do not.
+    /// Whether the request counts against the adaptive queue depth limit. Requests of guests with little I/O
+    /// outstanding do not.
     is_limited: bool,
 }
 
@@ -74,7 +75,8 @@ pub(super) struct Scheduler<T> {
     bytes_max: u64,
     /// The queues of each traffic class, indexed by `Class as usize`.
     lanes: [Lane<T>; 3],
-    /// The virtual time at which the last request started (start-time fair queueing).
+    /// Current virtual time of the start-time fair queueing between traffic classes: the virtual start time of the last
+    /// request dispatched.
     clock: u64,
     waiting: usize,
     in_store: Size,
@@ -85,13 +87,16 @@ pub(super) struct Scheduler<T> {
     shares: Shares,
 }
 
-/// The queues and the fair-queueing state of one traffic class.
+/// Scheduler state of one traffic class (guest, repair or scrub): its per-volume request queues and its fair-queueing
+/// counters.
 struct Lane<T> {
     class: Class,
     queues: RoundRobin<T>,
-    /// Virtual time charged per unit of cost, inversely proportional to the class's weight.
+    /// Virtual time that fair queueing charges this traffic class per unit of request cost. It is inversely
+    /// proportional to the class's share of the device.
     stride: u64,
-    /// Virtual finish time of the last request of the class.
+    /// Virtual finish time, for fair queueing, of the last request dispatched from this traffic class. The class with
+    /// the earliest one goes next.
     finish: u64,
     /// Total size of the class's requests in the store that count against the queue depth limit.
     limited: Size,
@@ -128,12 +133,13 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// Sets a volume's floor (guaranteed IOPS) and weight, which come from its holder's capability.
+    /// Sets a volume's guaranteed minimum IOPS and its weight for sharing the device with other volumes. Both come from
+    /// the signed access token of the client that has attached it.
     pub(super) fn set_share(&mut self, now: Time, volume: VolumeId, share: Share) {
         self.shares.set(now, volume, share);
     }
 
-    /// Discards the floors and weights of all volumes that are not in `attached`.
+    /// Discards the scheduling settings (guaranteed IOPS and weight) of all volumes that are not in `attached`.
     pub(super) fn sweep(&mut self, attached: impl Iterator<Item = VolumeId>) {
         if !self.shares.is_empty() {
             let attached = std::collections::BTreeSet::from_iter(attached);
@@ -142,8 +148,8 @@ impl<T: Job> Scheduler<T> {
         }
     }
 
-    /// Returns the total cost of the requests in the store. Writes share commits, so they count without the overhead
-    /// per request.
+    /// Returns the total scheduling cost (estimated device time, in blocks) of the requests in flight in the store.
+    /// Writes share commits, so they count without the overhead per request.
     pub(super) fn work_in_store(&self) -> u64 {
         self.in_store.cost - self.writes_in_store * self.medium.cost(0)
     }

@@ -13,15 +13,15 @@ use crate::host::limits::SPARE_REQUESTS_MAX;
 
 /// A round-robin scheduler with one queue of `T` per volume. Its size is bounded by the connections' in-flight limits.
 pub(super) struct RoundRobin<T> {
-    /// Total charge that a volume may use in one turn.
+    /// Total request cost, scaled by the volume's weight, that a volume may dequeue in one round-robin turn.
     quantum: u64,
     queues: BTreeMap<VolumeId, Queue<T>>,
     /// The volumes with queued requests in turn order, each with the round number of its next turn.
     order: VecDeque<(u64, VolumeId)>,
-    /// Number of the current round.
+    /// Number of the current round of the round-robin. Each volume gets at most one turn per round.
     round: u64,
-    /// Next round of each volume that is skipping rounds and has an empty queue. Without this, a guest at queue depth 1
-    /// would never skip a round.
+    /// Round of the next turn of each volume that has overdrawn its turn, and so must sit out some rounds, but whose
+    /// queue is now empty. Without this record, a guest at queue depth 1 would never sit out a round.
     skipping: BTreeMap<VolumeId, u64>,
     /// Allocation of an emptied queue, kept for reuse. At low load a queue empties after every request.
     spare: VecDeque<(Size, T)>,
@@ -30,9 +30,9 @@ pub(super) struct RoundRobin<T> {
 /// The queued requests of one volume. Never empty.
 struct Queue<T> {
     items: VecDeque<(Size, T)>,
-    /// The cost of all items.
+    /// Total scheduling cost (estimated device time, in blocks) of the queued requests.
     backlog: u64,
-    /// Charge that the volume has used in its current turn.
+    /// Request cost, scaled by the volume's weight, that the volume has dequeued in its current round-robin turn.
     used: u64,
 }
 
@@ -40,7 +40,7 @@ struct Queue<T> {
 pub(super) struct DequeuedRequest<T> {
     pub(super) volume: VolumeId,
     pub(super) size: Size,
-    /// Total cost of the volume's requests that are still queued.
+    /// Total scheduling cost (estimated device time, in blocks) of the volume's requests that are still queued.
     pub(super) backlog: u64,
     pub(super) item: T,
 }
@@ -73,7 +73,8 @@ impl<T> RoundRobin<T> {
         Some(&self.queues.get(&volume)?.items[0].1)
     }
 
-    /// Discards the skipped rounds of volumes with empty queues, so that detached volumes do not accumulate.
+    /// Forgets how many round-robin rounds the volumes with empty queues must still sit out for overdrawing their
+    /// turns, so that entries for detached volumes do not accumulate.
     pub(super) fn forget_skipping(&mut self) {
         self.skipping.clear();
     }
@@ -92,10 +93,12 @@ impl<T> RoundRobin<T> {
         queue.items.push_back((size, item));
     }
 
-    /// Dequeues the next request. A volume whose first request fails `may_go` is skipped, but keeps its turn.
+    /// Dequeues the next request in round-robin order. A volume whose first request fails `may_go` is skipped, but
+    /// keeps its turn. `charge` scales a request's cost by its volume's weight.
     ///
-    /// The round number advances only if `in_turn` is set. Otherwise a quiet guest that bypasses the loud ones would
-    /// cut short the rounds that they must skip.
+    /// The round number advances only if `in_turn` is set, meaning that no volume is being held back by the queue depth
+    /// limit. Otherwise a lightly loaded guest, which bypasses that limit, would use up the rounds that heavy guests
+    /// must sit out.
     pub(super) fn next(
         &mut self,
         in_turn: bool,
@@ -112,7 +115,8 @@ impl<T> RoundRobin<T> {
         Some(self.pop(at, charge))
     }
 
-    /// Dequeues the first request of `volume` out of turn, without charging for it.
+    /// Dequeues the first request of `volume` regardless of the round-robin order, without counting it against the
+    /// volume's turn.
     pub(super) fn next_of(&mut self, volume: VolumeId) -> Option<DequeuedRequest<T>> {
         let at = self.order.iter().position(|(_, other)| *other == volume)?;
         Some(self.pop(at, |_, _| 0))

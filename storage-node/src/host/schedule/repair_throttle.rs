@@ -14,12 +14,13 @@ use crate::host::limits::{DEPTH_INTERVAL, GUEST_SHARE, GUEST_TURNAROUND, Medium,
 /// Credit-based throttle for repair copies: guest requests earn credit, and copies spend it.
 pub(super) struct RepairThrottle {
     medium: Medium,
-    /// Total cost of the guest requests in flight in the store.
+    /// Total scheduling cost (estimated device time, in blocks) of the guest requests in flight in the store.
     guests: u64,
     /// Time at which a guest request last completed while guests kept the device busy.
     was_busy: Option<Time>,
-    /// Credit available to copies, in units of guest request cost. Both credit and debt are capped at the price of the
-    /// largest copy.
+    /// Credit that guest requests have earned for repair copies, in scheduling cost units (estimated device time, in
+    /// blocks). While guests are busy, copies may run only when it is positive. Both credit and debt are capped at the
+    /// amount that the largest copy spends.
     credit: i64,
 }
 
@@ -41,8 +42,8 @@ impl RepairThrottle {
         self.credit > 0 || (is_pause && (are_gone || in_store.is_below(self.medium.depth_min())))
     }
 
-    /// Returns the time until which copies are held back in expectation of the guests' next requests, if it is still
-    /// ahead.
+    /// Returns the time until which repair copies are held back to keep the device free for busy guests' next requests,
+    /// or `None` if that time has passed.
     pub(super) fn held_until(&self, now: Time) -> Option<Time> {
         self.was_busy
             .map(|at| at + GUEST_TURNAROUND)

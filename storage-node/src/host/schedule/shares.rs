@@ -14,9 +14,11 @@ use crate::host::limits::{FLOOR_CREDIT, Medium, WEIGHT_SCALE};
 
 #[derive(Default)]
 pub(super) struct Shares {
-    /// Floor, weight and reservation tag of each attached volume that has a floor or weight.
+    /// For each attached volume with guaranteed IOPS or a scheduling weight: those settings, and the time from which
+    /// its next request is due under the guarantee (mClock's reservation tag).
     volumes: BTreeMap<VolumeId, (Share, Time)>,
-    /// Volumes with a floor that may have queued requests, ordered by reservation tag.
+    /// Volumes with guaranteed IOPS that may have queued requests, ordered by the time at which their next request is
+    /// due under the guarantee.
     waiting: BTreeSet<(Time, VolumeId)>,
 }
 
@@ -29,8 +31,8 @@ impl Shares {
         self.volumes.get(&volume).map(|(share, _)| *share).unwrap_or_default()
     }
 
-    /// Sets the floor and weight of `volume`. A known volume keeps its reservation tag; otherwise every seal would
-    /// grant fresh credit.
+    /// Sets the guaranteed IOPS and scheduling weight of `volume`. A known volume keeps the time at which its next
+    /// guaranteed request is due; otherwise a client could exceed its guaranteed rate by attaching repeatedly.
     pub(super) fn set(&mut self, now: Time, volume: VolumeId, share: Share) {
         if share != self.of(volume) {
             let (known, tag) = self.volumes.entry(volume).or_insert((share, now));
@@ -46,7 +48,8 @@ impl Shares {
         self.waiting.retain(|(_, volume)| self.volumes.contains_key(volume));
     }
 
-    /// Returns the round-robin charge for a request of `cost`, scaled by the weight of `volume`.
+    /// Returns how much of its round-robin turn `volume` uses up with a request of `cost` (estimated device time). A
+    /// volume with a higher scheduling weight is charged less, and so gets more of the device.
     pub(super) fn charge(&self, volume: VolumeId, cost: u64) -> u64 {
         match self.is_empty() {
             true => cost,
@@ -60,8 +63,8 @@ impl Shares {
         }
     }
 
-    /// Returns the volume with the oldest expired reservation tag whose first request may be submitted. `may_go`
-    /// reports that for a volume, and returns `None` if it has no queued request.
+    /// Returns the volume whose next request is most overdue under its guaranteed IOPS, among those whose first queued
+    /// request may be submitted. `may_go` reports that for a volume, and returns `None` if it has no queued request.
     pub(super) fn due(&mut self, now: Time, may_go: impl Fn(VolumeId) -> Option<bool>) -> Option<VolumeId> {
         loop {
             let mut passed = self.waiting.iter().take_while(|(tag, _)| *tag <= now);
@@ -73,8 +76,8 @@ impl Shares {
         }
     }
 
-    /// Advances the reservation tag of a volume returned by [`due`](Self::due), after its request of `cost` was
-    /// dequeued.
+    /// Charges a dequeued request of `cost` (estimated device time) against the guaranteed IOPS of `volume`, which
+    /// [`due`](Self::due) returned. This postpones the time at which the volume's next guaranteed request is due.
     pub(super) fn advance(&mut self, now: Time, volume: VolumeId, cost: u64, medium: Medium) {
         let (share, tag) = self.volumes.get_mut(&volume).expect("it was due");
         let from = tag

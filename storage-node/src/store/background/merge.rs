@@ -11,22 +11,24 @@ use crate::store::index::load::RequestKind;
 use crate::store::index::{Index, MissingPart};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, MERGES_PER_BATCH_MAX, PAGES_PER_CHUNK};
 
-/// Progress of merging buffered changes into their index pages. Kept in memory only.
+/// Progress of merging buffered changes (small writes whose index entries are held in a per-chunk buffer) into their
+/// index pages. Kept in memory only.
 #[derive(Debug, Default)]
 pub(crate) struct MergeState {
     /// Next index page of the pass that merges all buffered changes, or `None` if no pass is in progress.
     pass: Option<PageKey>,
-    /// Number of completed merge passes.
+    /// Number of completed passes that merged all buffered small writes into their index pages.
     passes: u64,
-    /// Whether a merge pass has started since the device became full. Changes that it left behind are unreadable, so no
-    /// further pass starts automatically.
+    /// Whether a pass that merges all buffered small writes into their index pages has started since the device became
+    /// full. Such a pass skips only unreadable pages, so a second one would gain nothing and is not started
+    /// automatically.
     has_tried: bool,
-    /// Checkpoint count at the time the pass ran out of space for its next merge. `None` if it is not waiting for
-    /// space.
+    /// Value of the checkpoint counter when the merge pass began to wait for checkpoints to free space; it bounds that
+    /// wait. `None` if the pass is not waiting for space.
     waits_since: Option<u64>,
 }
 
-/// Result of trying to add a merge record to a batch.
+/// Result of trying to add to a commit batch the log record that merges buffered small writes into their index pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AddResult {
     Added,
@@ -37,17 +39,18 @@ enum AddResult {
 }
 
 impl MergeState {
-    /// Returns the number of completed passes over all buffered changes.
+    /// Returns the number of completed passes that merged all buffered small writes into their index pages.
     pub(crate) fn passes(&self) -> u64 {
         self.passes
     }
 
-    /// Starts a pass that merges all buffered changes, unless one is in progress.
+    /// Starts a pass that merges all buffered small writes into their index pages, unless one is in progress.
     pub(crate) fn begin_pass(&mut self) {
         self.pass.get_or_insert(ChunkKey::MIN.page(0));
     }
 
-    /// Adds merge records to the batch being built: for chunks with a nearly full buffer, and for the pass in progress.
+    /// Adds log records that merge buffered small writes into their index pages to the commit batch being built: for
+    /// chunks whose buffer is nearly full, and for the pass over all chunks, if one is in progress.
     pub(crate) fn add_to_batch(
         &mut self,
         cx: &mut Context,
@@ -121,7 +124,7 @@ impl MergeState {
     }
 }
 
-/// Next item of work for a merge pass.
+/// Next item of work for a pass that merges all buffered small writes into their index pages.
 enum MergeWork {
     /// A chunk, and the bitmask of its index pages that have buffered changes.
     Pages(ChunkKey, u64),
@@ -154,8 +157,8 @@ fn lowest_bits(mask: u64, count_max: usize) -> u64 {
     mask & !rest
 }
 
-/// Adds a record that merges `pages` (a bitmask) of chunk `key` to the batch, if these pages are in memory. A merge may
-/// use the entire reserve for overwrites.
+/// Adds to the commit batch a log record that merges the buffered small writes of chunk `key` into the index pages in
+/// the bitmask `pages`, if these pages are in memory. A merge may use all of the free space reserved for overwrites.
 fn add(
     cx: &mut Context,
     checkpoints: &Checkpoints,

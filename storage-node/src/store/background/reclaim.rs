@@ -21,32 +21,32 @@ use crate::store::index::stack::{RequiredParts, StackNumber};
 use crate::store::index::{Effects, Index, MissingPart};
 use crate::store::limits::{CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
 
-/// Progress of reclaiming the space of dropped replicas and deleted views. Kept in memory only: after a restart, the
-/// scan simply does not find what has already been reclaimed.
+/// Progress of reclaiming the space of dropped replicas and deleted snapshots. Kept in memory only: after a restart,
+/// the scan of the index simply does not find what has already been reclaimed.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaim {
-    /// Dropped replica being reclaimed, and the position at which its scan continues. For deleted views, the index
-    /// stores the position instead.
+    /// Dropped replica whose space is being reclaimed, and the position at which the scan of its index pages continues.
+    /// For deleted snapshots, the index stores the position instead.
     at: Option<(GroupId, StackNumber)>,
-    /// Group that was served last. Groups with deleted views are served round-robin, so that a scan that keeps
-    /// restarting cannot starve the others.
+    /// Group whose space was reclaimed most recently. Groups with deleted snapshots are served round-robin, so that one
+    /// whose scan is restarted by each new deletion cannot starve the others.
     last_removal: Option<GroupId>,
-    /// Groups whose scan is blocked by an unreadable part of the index, with the error. Each is retried after the next
-    /// checkpoint, or when a request depends on its completion.
+    /// Groups whose space cannot be reclaimed at present because a part of their index is unreadable, with the read
+    /// error. Each is retried after the next checkpoint, or when a request needs the reclamation to finish.
     stuck: BTreeMap<GroupId, StoreError>,
-    /// Number of failed reads of each index page during the removal of deleted views. An entry is dropped once the scan
-    /// has passed the page.
+    /// Number of failed reads of each index page while freeing the blocks of deleted snapshots. A page is skipped after
+    /// `REMOVE_READ_TRIES` failures, and its entry is dropped once it has been passed.
     unreadable: BTreeMap<PageKey, u32>,
-    /// Checkpoint count at the time reclamation ran out of space for its records. `None` if it is not waiting for
-    /// space.
+    /// Value of the checkpoint counter when reclamation began to wait for free space for its log records; it bounds the
+    /// number of checkpoints requested for that. `None` if reclamation is not waiting for space.
     waits_since: Option<u64>,
 }
 
-/// Reclamation steps that are ready to be added to a batch.
+/// Log records that free the space of a dropped replica or of deleted snapshots, ready to be added to a commit batch.
 #[derive(Default)]
 struct ReadySteps {
     steps: Vec<ReclaimStep>,
-    /// Whether further steps are waiting for parts of the index to be loaded.
+    /// Whether further space reclamation is waiting for parts of the index to be read from the device.
     waits: bool,
 }
 
@@ -58,31 +58,33 @@ struct ReclaimStep {
     leaves: u64,
 }
 
-/// Divisor applied to `reclaim_pages_max` when the batch also contains other records.
+/// Divisor of `reclaim_pages_max`, the number of index pages whose space one batch may reclaim. Applied when the batch
+/// also carries other changes, so that reclamation delays them little.
 const BESIDE_OTHERS: usize = 8;
 const LAST_PAGE: u8 = PAGES_PER_CHUNK as u8 - 1;
 
 impl Reclaim {
-    /// Unblocks the scan of `group` for another attempt, because a request depends on its completion. Returns the error
-    /// that had blocked it, if any.
+    /// Lets the space reclamation of `group` try again after an unreadable part of the index has stopped it, because a
+    /// request needs it to finish. Returns the error that had stopped it, if any.
     pub(crate) fn retry(&mut self, group: GroupId) -> Option<StoreError> {
         self.stuck.remove(&group)
     }
 
-    /// Unblocks the groups whose replicas the durable `records` have dropped: a drop starts a new scan, even if a view
-    /// removal was blocked.
+    /// Clears the recorded index read error of each group whose replica the durable `records` have dropped. Reclaiming
+    /// the dropped replica then starts afresh, even if that error had stopped the removal of the group's deleted
+    /// snapshots.
     pub(crate) fn batch_durable(&mut self, records: &[Record]) {
         self.stuck
             .retain(|group, _| !records.contains(&Record::DropReplica { group: *group }));
     }
 
-    /// Unblocks all scans that were stopped by an unreadable part of the index, so that they are retried.
+    /// Lets space reclamation try again in all groups where an unreadable part of the index has stopped it.
     pub(crate) fn retry_all(&mut self) {
         self.stuck.clear();
     }
 
-    /// Adds the reclamation records that are ready to the batch. If the batch is otherwise empty, waits until a full
-    /// batch's worth of index pages is in memory.
+    /// Adds log records that free the space of dropped replicas and deleted snapshots to the commit batch being built.
+    /// If the batch is otherwise empty, waits until a full batch's worth of index pages is in memory.
     pub(crate) fn add_to_batch(
         &mut self,
         cx: &mut Context,
@@ -104,7 +106,8 @@ impl Reclaim {
         }
     }
 
-    /// Returns the next group whose scan is not blocked, and the position at which it continues.
+    /// Returns the next group that has space to reclaim (from a dropped replica or deleted snapshots), and the position
+    /// in its index at which to continue. Skips groups that an index read error has stopped.
     fn next(&self, index: &Index) -> Option<(GroupId, StackNumber)> {
         let resumed = |group: &GroupId| {
             self.at
@@ -166,8 +169,8 @@ impl Reclaim {
             .splice(0..0, steps.into_iter().map(|step| Draft::Ready(step.record)));
     }
 
-    /// Whether `steps` fit into the batch and the device has enough free space for them. Requests a checkpoint if free
-    /// space is short.
+    /// Whether the reclamation records in `steps` fit into the batch and the device has enough free space for them.
+    /// Requests a checkpoint if free space is short.
     fn has_space(
         &mut self,
         cx: &Context,
@@ -189,8 +192,8 @@ impl Reclaim {
         false
     }
 
-    /// Scans about `pages_left` index pages of `group`, starting at `from`, and appends the resulting steps to `found`.
-    /// Fails if a part of the index cannot be read.
+    /// Scans about `pages_left` index pages of `group`, starting at `from`, and appends to `found` the log records that
+    /// free the blocks of its dropped replica or deleted snapshots. Fails if a part of the index cannot be read.
     fn scan(
         &mut self,
         cx: &mut Context,
@@ -247,8 +250,9 @@ impl Reclaim {
     }
 
     /// Starts loading the index parts in `needs`, and returns whether all are in memory. An unreadable page is
-    /// eventually skipped, which leaks its data blocks as orphans. A view removal never skips a lost leaf: a later
-    /// replay might read the leaf and find pages of deleted views.
+    /// eventually skipped, so its data blocks stay allocated although nothing refers to them. A lost index leaf is
+    /// skipped only for a dropped replica (`is_dropped`), never when removing deleted snapshots: a later log replay
+    /// might be able to read the leaf and would find their pages.
     fn load(&mut self, cx: &mut Context, needs: &RequiredParts, is_dropped: bool) -> Result<bool, StoreError> {
         cx.index.pin(RequestKind::Write, needs.pins());
         let mut is_all_there = true;
@@ -300,14 +304,15 @@ fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dro
     (LAST_PAGE, needs)
 }
 
-/// Loads the leaves at both ends of the group's key range, which the final `record` of a dropped replica needs. Returns
-/// whether they are in memory.
+/// Loads the index leaves at both ends of a group's key range. `record`, the last log record in reclaiming the group's
+/// dropped replica, needs them to be applied. Returns whether they are in memory.
 fn load_boundary_leaves(cx: &mut Context, record: &Record) -> Result<bool, DiskError> {
     cx.index.pin(RequestKind::Write, cx.index.needed_by(record));
     cx.load(cx.index.missing_for(record), RequestKind::Write)
 }
 
-/// Whether `steps` fit into the batch's record and the device has enough free space for them.
+/// Whether the reclamation records in `steps` fit into the batch's log record and the device has enough free space for
+/// them.
 fn fits(cx: &Context, checkpoints: &Checkpoints, building: &BatchBuilder, steps: &[ReclaimStep]) -> bool {
     let bytes = bytes_with(building, steps);
     let batch = u64::from(building.blocks) + pages_for(bytes) as u64;

@@ -28,7 +28,7 @@ use crate::store::space::map::{MapPage, MapPointer};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DamagedBlock {
     pub group: GroupId,
-    /// View in which the block was written.
+    /// Id of the view (snapshot or writable head) in which the block was written.
     pub layer: Layer,
     pub chunk: ChunkIndex,
     /// Index of the block within its chunk.
@@ -91,7 +91,7 @@ pub(crate) struct Scrub {
 #[derive(Debug)]
 struct ScrubJob {
     ticket: Ticket,
-    /// Position of the index scan, which has reached the item in `current`.
+    /// Position of this request's scan over the index. It has reached the item being verified, which is in `current`.
     walk: Walk,
     blocks_max: u32,
     checked: u32,
@@ -125,7 +125,8 @@ enum ExpectedBlock {
     Superblock(u8),
     /// The header of the latest checkpoint, in the given slot.
     Header(HeaderSlot),
-    /// The header slot of the older checkpoint. It may be all zeroes, because opening the device erases it.
+    /// The slot that holds the header of the older of the two checkpoints. It may be all zeroes, because opening the
+    /// device erases it.
     OtherHeader(HeaderSlot),
     /// A copy of a page of the free-space map, and its CRC.
     Map(MapPage, u32),
@@ -187,7 +188,8 @@ impl Scrub {
         };
     }
 
-    /// Resumes the scrub if it was waiting for a leaf. Called whenever a part of the index has been loaded.
+    /// Resumes the scrub if it was waiting for an index leaf to be read from the device. Called whenever a part of the
+    /// index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &Checkpoints) {
         let waits = |active: &mut ScrubJob| matches!(active.current, Some(ScrubItem::Leaf));
         if let Some(mut active) = self.active.take_if(waits) {
@@ -325,7 +327,8 @@ impl ScrubJob {
         self.advance(cx, checkpoints)
     }
 
-    /// Starts reading the data of `window`, whose index page is loaded. A window without data is finished immediately.
+    /// Starts reading and verifying the data blocks of `window` (the 256 blocks of one index page), whose page is
+    /// loaded. A window without data is finished immediately.
     fn read_data(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut window: Box<Window>) {
         if window.read(cx, |_, _| true) == WindowProgress::Done {
             self.finish_window(cx, checkpoints, &window);
@@ -334,7 +337,8 @@ impl ScrubJob {
         }
     }
 
-    /// Closes a fully read `window` and adds its findings to the response.
+    /// Closes `window` (the 256 blocks of one index page) once all its data has been read, and adds the damage found to
+    /// the scrub response.
     fn finish_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, window: &Window) {
         window.close(cx);
         self.damaged.extend(window.record_damage(cx));

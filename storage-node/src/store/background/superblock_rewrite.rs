@@ -53,7 +53,8 @@ impl SuperblockRewrites {
         }
     }
 
-    /// See [`Store::raise_level`](crate::store::Store::raise_level).
+    /// Enqueues a rewrite of all superblock copies with the feature level `level`, if that is higher than the current
+    /// one and no rewrite is pending. See [`Store::raise_level`](crate::store::Store::raise_level).
     pub(crate) fn raise_level(&mut self, level: Level) {
         if self.written < level && level <= FEATURE_LEVEL && self.waiting.is_empty() && self.in_flight.is_none() {
             self.target = self.target.raised_to(level);

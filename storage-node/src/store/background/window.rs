@@ -51,9 +51,10 @@ pub enum DamageCause {
 
 /// Next item in a scan of the entire index.
 enum ScanTarget {
-    /// An index page with per-block entries, as opposed to a uniform hole.
+    /// An index page that may point to data, as opposed to one whose 256 blocks are all absent or all zero.
     Window(PageKey),
-    /// No page was found within the search limit. The scan continues at this cursor.
+    /// No index page was found within the number of chunks that one search may examine. The scan continues at this
+    /// cursor.
     LimitReached(ScrubCursor),
     /// The index leaf whose key range starts at this chunk must be loaded first.
     Leaf(ChunkKey, PagePointer),
@@ -64,20 +65,21 @@ enum ScanTarget {
 
 /// Result of trying to open a window (a point-in-time view of one index page).
 enum OpenResult {
-    /// The index page no longer exists, or no view uses it.
+    /// The index page no longer exists, or neither a snapshot nor the volume's writable head uses it.
     Gone,
     /// The index page is lost, so its blocks are unknown.
     Lost,
     Window(Box<Window>),
 }
 
-/// One request's share of a scan over the entire index, leaf by leaf.
+/// The part of a scan over the entire index that one scrub or compaction request performs.
 #[derive(Debug)]
 pub(crate) struct Walk {
     walker: Walker,
     /// Position at which the scan continues.
     pub(crate) cursor: ScrubCursor,
-    /// Remaining budget of this request, counted in index pages and unavailable leaves.
+    /// Number of further index pages that this scrub or compaction request may visit. A lost or unreadable index leaf
+    /// counts as one page.
     left: usize,
     /// Set once the scan has reached the end of the index or the limit for one request.
     end: Option<WalkEnd>,
@@ -132,7 +134,7 @@ pub(crate) enum WindowProgress {
     IndexDamaged(PagePointer, DamageCause),
 }
 
-/// A run of contiguous device blocks to read, with the index page slot that each belongs to.
+/// An extent of contiguous device blocks to read, with the position of each block's entry in the index page.
 #[derive(Debug)]
 struct Run {
     place: u64,
@@ -144,16 +146,19 @@ struct Run {
 pub(crate) struct Window {
     walker: Walker,
     pub(crate) key: PageKey,
-    /// View that owns the index page. The window covers only blocks written in this view, not inherited ones (rule V7).
+    /// View (snapshot or writable head) that owns the index page. Only blocks written in this view are covered, not
+    /// those inherited from older snapshots, so that a shared block is handled once (rule V7).
     pub(crate) view: Layer,
     born_above: Version,
-    /// Registration as a read in progress, which keeps freed blocks from being reused while the window is open.
+    /// Number under which this window is registered with the free-space map as a read in progress. Blocks freed while
+    /// it is open are therefore not reused, and still hold the data that it expects.
     number: ReadNumber,
     /// On-disk location of the index page, while the read of that page is in flight.
     pointer: Option<PagePointer>,
     /// Entries of the index page, or `None` until the page has been read.
     entries: Option<Vec<Entry>>,
-    /// Buffered changes of the index page at the time the window was opened.
+    /// Small writes to this index page that were still buffered, not yet merged into the page, when the window was
+    /// opened.
     changes: Buffer,
     /// Location and kind of damage, if the index page is cached in memory but its on-disk copy is damaged.
     pub(crate) disk_damage: Option<(PagePointer, DamageCause)>,
@@ -173,7 +178,7 @@ pub(crate) struct Window {
 const INDEX_PIECE: u64 = 0;
 
 impl Window {
-    /// Returns the block range that the window's index page covers.
+    /// Returns the range of 256 blocks that this index page covers.
     pub(crate) fn range(&self) -> BlockRange {
         page_range(self.key)
     }
@@ -200,13 +205,13 @@ impl Window {
         is_read && !self.entry(slot).is_damaged() && self.damaged.iter().all(|(damaged, _)| *damaged != slot)
     }
 
-    /// Makes the window retain the content of the undamaged blocks that it reads from now on.
+    /// Makes later reads keep the content of undamaged blocks in `intact`, so that compaction can write it elsewhere.
     pub(crate) fn keep_intact(&mut self) {
         self.keeps_intact = true;
     }
 
-    /// Plans the data reads: selects the device blocks that satisfy `wanted`, and groups them into contiguous runs in
-    /// device order.
+    /// Plans the data reads: selects the device blocks that satisfy `wanted`, and groups them into contiguous extents
+    /// in device order.
     fn plan(&mut self, wanted: impl Fn(u64) -> bool) {
         let entries = self.entries();
         let mut places: Vec<(u64, u8)> = entries
@@ -271,7 +276,8 @@ impl Window {
 }
 
 impl Walk {
-    /// Advances the scan and returns the next item. No item is returned twice.
+    /// Advances the scan of the index and returns the next item, usually an index page to process. No item is returned
+    /// twice.
     pub(crate) fn next(&mut self, cx: &mut Context) -> WalkItem {
         loop {
             if let Some(over) = self.end {
@@ -312,7 +318,8 @@ impl Walk {
         }
     }
 
-    /// Moves the cursor past a lost or unreadable leaf, and returns that leaf as the next item.
+    /// Moves the scan's cursor past the lost or unreadable index leaf that starts at `from`, and returns that leaf as
+    /// the next item.
     fn skip_leaf(&mut self, index: &Index, from: ChunkKey, home: Option<PagePointer>, why: DamageCause) -> WalkItem {
         self.left -= 1;
         match index.leaf_end(from) {
@@ -331,7 +338,8 @@ fn load_for_walk(cx: &mut Context, part: MissingPart) -> Result<bool, DiskError>
     loaded
 }
 
-/// Finds the first index page at or after `from` that has per-block entries.
+/// Finds the first index page at or after `from` that may point to data, skipping pages whose blocks are all absent or
+/// all zero.
 fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
     let first = ChunkKey {
         group: from.group,
@@ -365,7 +373,8 @@ fn next_window(index: &Index, from: ScrubCursor) -> ScanTarget {
 }
 
 impl Window {
-    /// Opens a window on index page `key`, and starts reading that page from the device if necessary.
+    /// Opens a window (a point-in-time view for reading and verifying data) on index page `key`, and starts reading
+    /// that page from the device if necessary.
     fn open(cx: &mut Context, walker: Walker, key: PageKey) -> OpenResult {
         let table = cx.index.views(key.chunk.group.volume);
         let is_read = |view: &Layer| {
@@ -415,7 +424,7 @@ impl Window {
         OpenResult::Window(window)
     }
 
-    /// Handles the completion of one of the window's disk reads, identified by `piece`.
+    /// Handles the completion of a disk read of the index page or of its data. `piece` identifies the read.
     pub(crate) fn read_done(
         &mut self,
         cx: &mut Context,
@@ -440,7 +449,8 @@ impl Window {
         WindowProgress::IndexLoaded
     }
 
-    /// Starts reading the window's data blocks whose device location satisfies `wanted`. The index page must be loaded.
+    /// Starts reading those data blocks of the index page whose device location satisfies `wanted`. The page must be
+    /// loaded.
     pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> WindowProgress {
         self.plan(|place| wanted(&cx.space, place));
         self.send_reads(cx)
@@ -463,7 +473,8 @@ impl Window {
         }
     }
 
-    /// Closes the window, so that blocks freed while it was open can be reused. No read of the window may be in flight.
+    /// Ends the reading of this index page's blocks, so that device blocks freed in the meantime can be reused. None of
+    /// the reads may be in flight.
     pub(crate) fn close(&self, cx: &mut Context) {
         assert!(
             self.in_flight.is_empty() && self.pointer.is_none(),
@@ -473,8 +484,8 @@ impl Window {
         cx.space.end_read(self.number);
     }
 
-    /// Records the window's damaged blocks in the index and returns them. Clears the damage mark of blocks that were
-    /// read successfully.
+    /// Records in the index which blocks of this index page were found damaged, and returns them. Clears the damage
+    /// mark of blocks that were read successfully.
     pub(crate) fn record_damage(&self, cx: &mut Context) -> Vec<DamagedBlock> {
         let mut found = Vec::new();
         let key = self.key.chunk.in_layer(self.view);
@@ -514,7 +525,8 @@ impl Window {
     }
 }
 
-/// Returns the entries of `page` with `changes` applied, blanking the inherited ones (versions not above `above`).
+/// Returns the entries of `page` with the buffered small writes in `changes` applied. Entries inherited from older
+/// snapshots (versions not higher than `above`) are returned as never written.
 fn born_entries(key: PageKey, page: &ResidentPage, changes: &Buffer, above: Version) -> Vec<Entry> {
     let merged = changes.merged(key.page, page);
     merged.entries.iter().map(|entry| entry.if_above(above)).collect()

@@ -58,7 +58,8 @@ struct Batch {
     writes_in_flight: usize,
     written_at: Time,
     flushing_since: Option<Time>,
-    /// Whether the planted bug `reuse-too-early` has already freed the blocks that this batch supersedes.
+    /// Whether the blocks that this batch supersedes were freed before it became durable. Only `reuse-too-early` does
+    /// that, a bug that tests inject deliberately.
     freed_early: bool,
 }
 
@@ -208,7 +209,8 @@ impl Log {
         }
     }
 
-    /// Sends an empty batch, which contains only a marker record.
+    /// Sends a batch that changes nothing and contains only a marker record. Its presence in the log proves to recovery
+    /// that the preceding batch was durable.
     fn send_marker(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, kind: MarkerKind) {
         let mut building = BatchBuilder::default();
         building.drafts.push(Draft::Ready(Record::Marker {
@@ -403,8 +405,8 @@ fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
     }
 }
 
-/// Implements the planted bug `reuse-too-early`: frees the blocks that the batch supersedes before the batch is
-/// durable.
+/// Implements `reuse-too-early`, a bug that tests inject deliberately: frees the blocks that the batch supersedes
+/// before the batch is durable.
 fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
     for draft in drafts {
         let at = match draft {
@@ -452,8 +454,8 @@ impl Extents {
     }
 }
 
-/// Assigns device blocks from `extents` to each draft. Returns the finished records, and each data buffer with its
-/// destination block.
+/// Assigns device blocks from `extents` to each of `drafts`, the log records whose data has no location yet. Returns
+/// the finished records, and each data buffer with its destination block.
 fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, InlineVec<(u64, Bytes)>) {
     let mut data = InlineVec::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
@@ -508,7 +510,8 @@ fn place_bytes(data: &mut InlineVec<(u64, Bytes)>, extents: &[Extent], bytes: By
     }
 }
 
-/// Appends the writes of the record pages in `content`, one buffer for each contiguous run in `places`.
+/// Appends to `writes` the pages of the encoded log record `content`, one buffer for each contiguous extent of the
+/// device blocks in `places`.
 fn push_pages(writes: &mut WriteList, places: &[u64], content: &Bytes) {
     let mut first = 0;
     while first < places.len() {

@@ -36,11 +36,13 @@ struct Checkpoint {
     /// On-disk location of each index leaf that this checkpoint has written, by the leaf's first key.
     leaf_pointers: BTreeMap<ChunkKey, PagePointer>,
     writer: DirectoryWriter,
-    /// Extra root blocks for the list of recent changes, beyond the space that is reserved for every checkpoint.
+    /// Number of extra blocks that the checkpoint's root (its top-level directory) may need in order to refer to the
+    /// list of recent writes. They are in addition to the space reserved for every checkpoint.
     spare_blocks: u64,
-    /// Device locations of the checkpoint's root blocks encoded so far.
+    /// Device locations of the blocks of the checkpoint's root (its top-level directory) that have been encoded so far.
     directory: Vec<u64>,
-    /// Device location already allocated for the next root block.
+    /// Device location already allocated for the next block of the checkpoint's root (its top-level directory). The
+    /// root is a chain in which each block points to the next.
     directory_next: Option<u64>,
     /// Encoded free-space map blocks that have no device location yet: complete map pages (`Some`) and journal blocks
     /// (`None`).
@@ -67,12 +69,13 @@ enum Stage {
     Pages,
     Leaves,
     Map,
-    /// Restating the state of some free-space map pages in the map's journal, so that old journal blocks can be
-    /// dropped.
+    /// Appending the full current state of some free-space map pages to the map's journal of edits, so that old journal
+    /// blocks become obsolete and can be dropped.
     Rejournal,
-    /// Encoding the root's list of index leaves, continuing at this key.
+    /// Encoding the list of index leaves in the checkpoint's root (its top-level directory), continuing at this key.
     ListLeaves(ChunkKey),
-    /// Encoding the root's list of free-space map journal blocks, continuing at this position.
+    /// Encoding the list of the free-space map's journal blocks in the checkpoint's root (its top-level directory),
+    /// continuing at this position.
     ListMap(usize),
     /// Everything is encoded; waiting for the writes to complete.
     Writing,
@@ -89,11 +92,12 @@ pub(crate) struct Checkpoints {
     sequence: u64,
     /// Last commit covered by the last durable checkpoint.
     covered: u64,
-    /// Device locations of the root blocks of the last durable checkpoint.
+    /// Device blocks that hold the root (top-level directory) of the last durable checkpoint.
     directory: Vec<u64>,
     /// Metadata blocks used only by the second-to-last checkpoint. The next durable checkpoint frees them.
     held: Vec<u64>,
-    /// Log pages that cannot be freed yet, as (commit, device blocks), oldest first.
+    /// Log pages that cannot be freed yet because recovery from one of the two checkpoints would replay them, as
+    /// (commit, device blocks), oldest first.
     log_pages: VecDeque<(u64, Vec<u64>)>,
     log_page_count: u64,
     /// Number of log pages written since the last checkpoint started.
@@ -107,26 +111,29 @@ pub(crate) struct Checkpoints {
     wanted_for_memory: bool,
     /// Commit that a caller has asked to have covered by a checkpoint.
     wanted_commit: u64,
-    /// Number of index pages that view removals have examined since the last checkpoint started. Replay would have to
-    /// hold all of them in memory.
+    /// Number of index pages examined to remove deleted snapshots since the last checkpoint started. Log replay after a
+    /// crash would have to hold all of them in memory, so a high count triggers a checkpoint.
     pages_read: usize,
-    /// Timer for a checkpoint whose only purpose is to persist raised stable watermarks. Any other checkpoint cancels
-    /// it.
+    /// Timer for a checkpoint whose only purpose is to persist raised stable watermarks (per group, the version up to
+    /// which all members have every write). Any other checkpoint cancels it.
     stable_due: Option<StableTimer>,
     /// Number of blocks that the last checkpoint wrote.
     last_blocks: u64,
-    /// Whether a checkpoint is needed now to persist stable watermarks, because `stable_due` has expired or the device
-    /// is closing.
+    /// Whether a checkpoint is needed now to persist the stable watermarks (per group, the version up to which all
+    /// members have every write), because `stable_due` has expired or the device is closing.
     wanted_for_stable: bool,
 }
 
-/// Timer for the next decision on whether raised stable watermarks justify a checkpoint of their own.
+/// Timer for the next decision on whether to write a checkpoint only to persist raised stable watermarks (per group,
+/// the version up to which all members have every write).
 #[derive(Clone, Copy, Debug)]
 struct StableTimer {
     at: Time,
-    /// Number of the waiting period that ends at `at`, starting from 1.
+    /// Number of timer periods for which the checkpoint has been deferred, including the one that ends at `at`. The
+    /// longer the wait, the larger the checkpoint that is considered worth writing.
     period: u64,
-    /// Value of `log_pages_since` when this waiting period began.
+    /// Value of `log_pages_since` when the timer was started. Comparing it on expiry shows whether the device was idle
+    /// meanwhile.
     log_pages: u64,
 }
 
@@ -136,7 +143,7 @@ pub(crate) struct RecoveredCheckpoint {
     pub(crate) sequence: u64,
     /// Last commit covered by the checkpoint.
     pub(crate) covered: u64,
-    /// Device locations of the checkpoint's root blocks.
+    /// Device blocks that hold the checkpoint's root (its top-level directory).
     pub(crate) directory: Vec<u64>,
     /// Log pages written after the checkpoint, as (commit, device blocks).
     pub(crate) log_pages: Vec<(u64, Vec<u64>)>,
@@ -148,11 +155,12 @@ const LOG_RESERVE_BLOCKS: u64 = 2 * RECORD_PAGES_MAX as u64;
 /// Maximum number of blocks in one checkpoint write.
 const CHECKPOINT_WRITE_BLOCKS_MAX: usize = 64;
 
-/// Number of free-space map pages whose device blocks are allocated together, so that their copies are written in long
-/// runs.
+/// Number of free-space map pages whose device blocks are allocated together, so that a checkpoint can write them with
+/// large sequential writes.
 const MAP_PAGES_TOGETHER: usize = CHECKPOINT_WRITE_BLOCKS_MAX / 2;
 
-/// Number of root entries encoded per step. They take about as long as encoding one block.
+/// Number of entries of the checkpoint's root (its top-level directory) that are encoded in one step. They take about
+/// as long as encoding one block.
 const LIST_STEP: usize = 128;
 
 impl Checkpoints {
@@ -188,7 +196,7 @@ impl Checkpoints {
         self.covered
     }
 
-    /// Returns the device locations of the last durable checkpoint's root blocks.
+    /// Returns the device blocks that hold the root (top-level directory) of the last durable checkpoint.
     pub(crate) fn directory(&self) -> &[u64] {
         &self.directory
     }
@@ -198,7 +206,8 @@ impl Checkpoints {
         &self.held
     }
 
-    /// Returns the device locations of the log pages that cannot be freed yet.
+    /// Returns the device locations of the log pages that cannot be freed yet, because recovery from one of the two
+    /// checkpoints would replay them.
     pub(crate) fn log_pages(&self) -> impl Iterator<Item = u64> {
         self.log_pages.iter().flat_map(|(_, pages)| pages.iter().copied())
     }
@@ -231,13 +240,13 @@ impl Checkpoints {
         cx.space.free() >= self.blocks_max(&cx.index, &cx.space) + LOG_RESERVE_BLOCKS / 2
     }
 
-    /// Returns the part of the reserve that is for checkpoints, in blocks.
+    /// Returns the number of blocks that must stay free for the checkpoint in progress and the next one.
     fn blocks_max(&self, index: &Index, space: &SpaceMap) -> u64 {
         self.blocks_with_map(index, space, space.map_reserve())
     }
 
-    /// Returns the number of reserved blocks that must be allocatable without loading a free-space map page; see
-    /// `space/paging.rs`.
+    /// Returns the number of free blocks, reserved for the log and for checkpoints, that must lie in free-space map
+    /// pages held in memory, so that they can be allocated without a disk read; see `space/paging.rs`.
     pub(crate) fn resident_reserve(&self, index: &Index, space: &SpaceMap) -> u64 {
         self.blocks_with_map(index, space, space.map_blocks_next()) + LOG_RESERVE_BLOCKS
     }
@@ -284,10 +293,11 @@ impl Checkpoints {
         self.wanted_commit = commit;
     }
 
-    /// Schedules a checkpoint soon after a group's stable watermark rises, even if little is written. After a restart
-    /// the device reports the watermarks of its last checkpoint, and replicas are compared from there. A busy device
-    /// waits longer the more its checkpoints cost; otherwise a large device would write more for checkpoints than for
-    /// its guests.
+    /// Schedules a checkpoint soon after a group's stable watermark (the version up to which all members have every
+    /// write) rises, even if little is written. After a restart the device reports the watermarks of its last
+    /// checkpoint, and replicas must be compared from there on, so recent watermarks shorten the comparison. A busy
+    /// device waits longer the more its checkpoints cost; otherwise a large device would write more for checkpoints
+    /// than for its guests.
     pub(crate) fn schedule_for_stables(&mut self, now: Time, cx: &Context) {
         let is_waiting = self.stable_due.is_some_and(|due| due.at > now);
         if is_waiting || self.wanted_for_stable || !cx.index.recent().has_new_stable() {
@@ -311,8 +321,8 @@ impl Checkpoints {
         self.stable_due.map(|due| due.at)
     }
 
-    /// Requests a checkpoint of the latest stable watermarks before the device is closed. Returns whether such a
-    /// checkpoint is durable.
+    /// Requests a checkpoint of the latest stable watermarks (per group, the version up to which all members have every
+    /// write) before the device is closed. Returns whether such a checkpoint is durable.
     pub(crate) fn request_for_stables(&mut self, cx: &Context) -> bool {
         self.wanted_for_stable |= cx.index.recent().has_new_stable();
         !self.wanted_for_stable && !self.is_writing()
@@ -425,9 +435,10 @@ impl Checkpoints {
         }));
     }
 
-    /// Allocates and encodes blocks for the new entries in the list of recent changes. Returns these blocks and the
-    /// maximum number of root blocks that the list takes. A nearly full device omits the list (`None`), which only
-    /// slows down the comparison with other replicas after a restart.
+    /// Allocates and encodes checkpoint blocks for the new entries in the list of recent changes (the store's bounded
+    /// log of its latest writes). Returns these blocks, and the maximum number of blocks that references to the list
+    /// take in the checkpoint's root. A nearly full device omits the list (`None`), which only slows down the
+    /// comparison with other replicas after a restart.
     fn store_recent(&self, cx: &mut Context) -> (VecDeque<QueuedBlock>, Option<u64>) {
         // Move the list's blocks out of the regions that compaction is clearing.
         cx.index
@@ -598,7 +609,8 @@ impl Checkpoint {
         true
     }
 
-    /// Adds up to `LIST_STEP` leaf entries to the checkpoint's root, starting at key `from`.
+    /// Adds entries for up to `LIST_STEP` index leaves to the checkpoint's root (its top-level directory), starting at
+    /// key `from`.
     fn list_leaves(&mut self, cx: &mut Context, from: ChunkKey) {
         let mut leaves = cx.index.frozen_leaves(from);
         for (key, found) in leaves.by_ref().take(LIST_STEP) {
@@ -616,8 +628,8 @@ impl Checkpoint {
         self.write_root(&mut cx.space, false);
     }
 
-    /// Encodes about one block of the free-space map: first the changed pages, then the pages that the map's journal
-    /// restates.
+    /// Encodes about one block of the free-space map for the checkpoint: first the changed pages, then the journal
+    /// entries that repeat the full state of some pages so that old journal blocks can be dropped.
     fn encode_map(&mut self, space: &mut SpaceMap) {
         let goes_on = match self.stage {
             Stage::Map => space.map_mut().encode_next(),
@@ -681,7 +693,8 @@ impl Checkpoint {
         self.stale.extend(old.into_iter().flat_map(|home| home.places));
     }
 
-    /// Encodes and queues the root blocks that are full. With `is_end`, also the last, partial one.
+    /// Encodes and queues the blocks of the checkpoint's root (its top-level directory) that are full. With `is_end`,
+    /// also the last, partial one.
     fn write_root(&mut self, space: &mut SpaceMap, is_end: bool) {
         while self.writer.blocks() > usize::from(!is_end) {
             let place = self.directory_next.take().unwrap_or_else(|| allocate_one(space));

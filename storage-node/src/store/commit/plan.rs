@@ -39,10 +39,11 @@ pub(crate) struct QueuedRequest {
     pub(crate) ticket: Ticket,
     pub(crate) since: Time,
     pub(crate) request: StoreRequest,
-    /// Checkpoint count at the time the request first found the device too full. Bounds its wait for space.
+    /// Value of the checkpoint counter when the request first found the device too full. The request fails if
+    /// `CHECKPOINTS_FOR_SPACE` further checkpoints do not free enough space.
     pub(crate) waits_since_checkpoint: Option<u64>,
-    /// Count of completed merge passes (over all buffered changes) at the time the request first waited for one to free
-    /// space.
+    /// Number of completed merge passes when the request first waited for one. A pass merges all buffered small writes
+    /// into the index, which frees the blocks that they replaced. The request waits for at most two passes.
     pub(crate) waits_since_pass: Option<u64>,
 }
 
@@ -110,7 +111,7 @@ pub(crate) struct Plan {
     blocks: u32,
     /// Number of data blocks that the request frees.
     freed_blocks: u32,
-    /// Number of index pages that the request creates. Each takes one block.
+    /// Number of index pages that the request creates. Each takes one device block.
     new_pages: u32,
     /// Maximum number of index pages and leaves that the request dirties.
     pages: u32,
@@ -119,21 +120,24 @@ pub(crate) struct Plan {
     is_repair: bool,
     /// Whether the data is copied from another replica of the group, rather than from the origin of a clone.
     is_replica_copy: bool,
-    /// Whether the write restores content that a refused write had replaced. Nothing can free space while a group waits
-    /// for this.
+    /// Whether the write undoes an earlier, refused write by restoring the previous content. The group waits for it,
+    /// and no client can free space meanwhile, so it may use part of the space reserved for overwrites.
     is_undo: bool,
-    /// Maximum number of bytes by which the request's note grows the checkpoint root.
+    /// Maximum number of bytes by which the request grows the checkpoint's root (its top-level directory), which stores
+    /// metadata such as notes and tables of snapshots.
     root_bytes: usize,
-    /// Whether the request stores the first note about a volume or group.
+    /// Whether the request stores the first note (opaque metadata blob) about a volume or group, rather than replacing
+    /// one.
     is_new_subject: bool,
 }
 
 enum Change {
     /// A finished log record without data. Boxed to keep the plans of writes small.
     Record(Box<Record>),
-    /// Writes the request's data to these parts of its range. The other blocks already hold a newer version.
+    /// Writes the request's data to these subranges of its block range. The other blocks already hold a newer version.
     Runs(InlineVec<BlockRange>),
-    /// Like `Runs`, but the index entries go into the chunk's change buffer instead of its index pages.
+    /// Writes the request's data to these block ranges, and puts their index entries into the chunk's buffer of small
+    /// writes instead of its index pages.
     Buffered(InlineVec<BlockRange>),
 }
 
@@ -149,9 +153,11 @@ pub(crate) struct BatchBuilder {
     ranges: Ranges,
     /// Groups whose replica this batch creates or drops.
     created_or_dropped: Vec<GroupId>,
-    /// Volumes whose view table is replaced by this batch, or by a request that is still waiting.
+    /// Volumes whose view table (table of snapshots) is replaced by this batch, or by a request that is still waiting.
+    /// Changes to their blocks must wait for a later batch.
     new_tables: Vec<VolumeId>,
-    /// Volumes with a `Views` request that is in this batch or waiting. A later `Views` request must not overtake it.
+    /// Volumes with a `SetViews` request that is in this batch or waiting. A later `SetViews` request must not overtake
+    /// it.
     pending_views: Vec<VolumeId>,
 }
 
@@ -165,15 +171,16 @@ impl BatchBuilder {
         }
     }
 
-    /// Whether the batch conflicts with the blocks `at`: it overlaps them, creates or drops their replica, or changes
-    /// their volume's view table.
+    /// Whether the batch conflicts with a change to the blocks `at`: it overlaps them, creates or drops their replica,
+    /// or replaces their volume's table of snapshots.
     pub(crate) fn conflicts_with(&self, at: &Target) -> bool {
         self.created_or_dropped.contains(&at.group)
             || self.new_tables.contains(&at.group.volume)
             || self.ranges.overlaps(at)
     }
 
-    /// Notes that `request` stays queued. If it is a `Views` request, later changes to its volume must wait too.
+    /// Notes that `request` stays queued. If it is a `SetViews` request, later changes to its volume must wait too, so
+    /// that they do not overtake it.
     pub(crate) fn keep_order(&mut self, request: &StoreRequest) {
         if let StoreRequest::SetViews { volume, .. } = request {
             self.pending_views.push(*volume);
@@ -375,7 +382,8 @@ impl Planner<'_> {
         )
     }
 
-    /// Accepts `record`, which stores `note` for `subject`, and accounts for the growth of the checkpoint root.
+    /// Accepts `record`, which stores the metadata blob `note` for `subject`, into the batch. Accounts for the extra
+    /// space that the note takes in each checkpoint.
     fn accept_with_note(&self, record: Record, subject: NoteSubject, note: &Note) -> Verdict {
         let held = self.cx.index.notes().get(subject);
         Verdict::Accept(Plan {
@@ -629,8 +637,8 @@ impl Planner<'_> {
         Ok(false)
     }
 
-    /// Returns the number of blocks, beyond the reserves, that new guest data must leave free. `reserve` is the
-    /// checkpoint reserve.
+    /// Returns the number of blocks that new guest data must leave free in addition to the reserves for the log,
+    /// checkpoints and overwrites. `reserve` is the number of blocks reserved for the log and checkpoints.
     fn headroom(&self, reserve: u64) -> u64 {
         let all = self.cx.space.allocator.space();
         let limits = &self.cx.limits;
@@ -654,7 +662,7 @@ pub(crate) fn pages_for(bytes: usize) -> usize {
 
 /// Plans a change to the blocks of `range` to which a request applies; returns `None` if there are none. `applies`
 /// receives a block's offset in the range and its current index entry. `cost` returns the number of data blocks and the
-/// maximum record size in bytes for a run.
+/// maximum record size in bytes for a subrange of consecutive blocks.
 fn plan_runs(
     shown: &VisibleEntries<'_>,
     range: BlockRange,
@@ -737,15 +745,16 @@ impl Plan {
         self.blocks > self.freed_blocks && !self.is_replica_copy && !self.is_undo
     }
 
-    /// Returns how many blocks of the overwrite reserve (`reserve`) this request must leave free.
+    /// Returns how many blocks of the overwrite reserve this request must leave free. That reserve, of `reserve`
+    /// blocks, lets a full device still accept overwrites.
     ///
     /// - New data leaves all of it, and overwrites may use all of it.
-    /// - A hole that ends inside a uniform page permanently creates an index page. Such holes leave half; otherwise
-    ///   discards alone could exhaust the reserve and block all overwrites.
+    /// - A zeroing or discard that covers only part of a so far uniform 256-block range permanently creates an index
+    ///   page. Such requests leave half; otherwise discards alone could exhaust the reserve and block all overwrites.
     /// - Repair copies also leave half: a group is not served until its members are in sync, so no client could free
     ///   anything.
-    /// - Notes about new volumes and groups leave a quarter, so that existing notes can still change.
-    /// - Writes that restore blocks leave more than half, so that other volumes can still be repaired.
+    /// - Notes (metadata blobs) about new volumes and groups leave a quarter, so that existing notes can still change.
+    /// - Writes that undo a refused write leave more than half, so that other volumes can still be repaired.
     fn reserve_to_leave(&self, reserve: u64) -> u64 {
         if self.blocks > self.freed_blocks && self.is_undo {
             reserve * 5 / 8
@@ -812,7 +821,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Adds a draft record for each of `runs`, the parts of `request` that take effect.
+    /// Adds a log record, still without device locations, for each of `runs`: the block ranges in which `request` takes
+    /// effect.
     fn add_runs(&mut self, request: StoreRequest, runs: &[BlockRange], is_buffered: bool) {
         match request {
             StoreRequest::Write {

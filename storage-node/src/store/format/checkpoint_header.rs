@@ -35,10 +35,12 @@ pub(crate) struct CheckpointHeader {
     pub(crate) covered_crc: u32,
     /// Device locations at which the log continues after the checkpoint.
     pub(crate) ahead: LogAhead,
-    /// Device location of the first block of the checkpoint's root, or zero if there is none.
+    /// Device location of the first block of the checkpoint's root (its top-level directory, a chain of blocks), or
+    /// zero if there is none.
     pub(crate) directory: u64,
     pub(crate) directory_blocks: u32,
-    /// Number of seal entries in the root. The following fields count the other kinds of entry.
+    /// Number of seal entries (one per volume, with its highest generation) in the checkpoint's top-level directory.
+    /// The following fields count the other kinds of entry.
     pub(crate) seals: u64,
     pub(crate) replicas: u64,
     pub(crate) leaves: u64,
@@ -85,7 +87,8 @@ impl CheckpointHeader {
         HeaderSlot::of(self.sequence)
     }
 
-    /// Returns the identifier that every root block of this checkpoint carries.
+    /// Returns the identifier that every block of this checkpoint's root (its top-level directory) carries, so that
+    /// blocks of other checkpoints are recognized.
     pub(crate) fn root_id(&self) -> RootId {
         RootId {
             device: self.device,

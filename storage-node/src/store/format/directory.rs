@@ -33,7 +33,8 @@ const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEADER_BYTES;
 /// Size of an entry header: type, a zero byte, and the entry's length including the header.
 const HEAD_BYTES: usize = 4;
 
-/// A decoded entry of a checkpoint's root.
+/// A decoded entry of a checkpoint's root: the top-level directory that lists seals, replicas, index leaves and other
+/// metadata.
 #[derive(Clone, Debug)]
 pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
@@ -45,7 +46,7 @@ pub(crate) enum DirectoryEntry {
     /// A block of the free-space map's journal. These entries are in journal order.
     MapJournal(JournalBlock),
     Scrub(ScrubState),
-    /// Data block counts of one view in one replica.
+    /// Data block counts of one view (a snapshot or the writable head) in one replica.
     Layer(GroupId, Layer, Counts),
     Views(ViewsEntry),
     /// A dropped replica whose space has not been fully reclaimed.
@@ -55,7 +56,8 @@ pub(crate) enum DirectoryEntry {
     Recent(RecentEntry),
 }
 
-/// Packs the entries of a checkpoint's root into blocks, before device locations are assigned to them.
+/// Packs the entries of a checkpoint's root (its top-level directory) into blocks, before device locations are assigned
+/// to them.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryWriter {
     payloads: VecDeque<(Vec<u8>, u32)>,
@@ -110,14 +112,16 @@ impl DirectoryWriter {
         }
     }
 
-    /// Adds the entries that describe the list of recent changes.
+    /// Adds the directory entries with which a checkpoint persists the list of recent changes (the store's bounded log
+    /// of its latest writes).
     pub(crate) fn recent(&mut self, recent: &RecentChanges) {
         for entry in recent.entries() {
             self.add(entry.number(), |out| entry.encode(out));
         }
     }
 
-    /// Adds the entry of the index leaf that starts at `key`. Panics if `listed` is `Frozen`.
+    /// Adds the directory entry of the index leaf that starts at `key`. Panics if `listed` is `Frozen`, because such a
+    /// leaf has not been written yet and has no device location.
     pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef, size: LeafSize) {
         let (kind, home) = match listed {
             LeafRef::Empty => (0, PagePointer { place: 0, crc: 0 }),
@@ -162,22 +166,23 @@ impl DirectoryWriter {
         }
     }
 
-    /// Returns the number of root blocks not yet taken by `encode_first`. The last one may be only partly filled.
+    /// Returns the number of directory blocks that `encode_first` has not yet taken. The last one may be only partly
+    /// filled.
     pub(crate) fn blocks(&self) -> usize {
         self.payloads.len()
     }
 
-    /// Removes the oldest pending root block and encodes it as block `index` of the chain. `next` is the device
-    /// location of its successor, or zero.
+    /// Removes the oldest pending directory block and encodes it as block `index` of the checkpoint's chain of such
+    /// blocks. `next` is the device location of its successor, or zero.
     pub(crate) fn encode_first(&mut self, of: RootId, index: u32, next: u64) -> Bytes {
         let (payload, count) = self.payloads.pop_front().expect("a block is left");
         encode_block(of, index, next, &payload, count)
     }
 }
 
-/// Identifies the checkpoint attempt that a root block belongs to. An attempt interrupted by a power failure has the
-/// same sequence number as the first attempt after recovery. They differ in their last commit, because recovery commits
-/// a batch.
+/// Identifies the checkpoint attempt that a block of a checkpoint's root (its top-level directory) belongs to. An
+/// attempt interrupted by a power failure has the same sequence number as the first attempt after recovery. They differ
+/// in their last commit, because recovery commits a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RootId {
     pub(crate) device: DeviceId,
@@ -207,7 +212,7 @@ fn encode_block(of: RootId, index: u32, next: u64, payload: &[u8], entries: u32)
     block.freeze()
 }
 
-/// A decoded block of a checkpoint's root.
+/// A decoded block of a checkpoint's root (its top-level directory).
 #[derive(Clone, Debug)]
 pub(crate) struct DirectoryBlock {
     /// Device location of the next block in the chain, or zero for the last block.
@@ -336,8 +341,8 @@ fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
     Ok(DirectoryEntry::Layer(group, view, counts))
 }
 
-/// Returns an upper bound on the number of blocks in a checkpoint root for `index` and `map_blocks` free-space map
-/// journal blocks.
+/// Returns an upper bound on the number of blocks in a checkpoint's root (its top-level directory), given `index` and a
+/// free-space map journal of `map_blocks` blocks.
 pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
     let bytes = index.seals().len() * 16
         + index.replicas().len() * REPLICA_ENTRY_BYTES
@@ -355,21 +360,22 @@ pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
     (bytes / used + 1) as u64
 }
 
-/// Returns the maximum number of bytes that `note` adds to a checkpoint root. This is twice its size, because up to
-/// that much may be left unused in the preceding block.
+/// Returns the maximum number of bytes that the metadata blob `note` adds to a checkpoint's directory. This is twice
+/// its size: an entry cannot cross a block boundary, so up to that much may be left unused in the preceding block.
 pub(crate) fn note_bytes_max(note: &Note) -> usize {
     2 * (HEAD_BYTES + NoteSubject::BYTES + note.encoded_bytes())
 }
 
-/// Returns the maximum cost in blocks of growing the checkpoint root by `bytes`. It counts four times: in two stored
-/// checkpoints, and in the reserve for two more.
+/// Returns the maximum cost in device blocks of growing the checkpoint's root (its top-level directory) by `bytes`. The
+/// growth counts four times: in the two stored checkpoints, and in the space reserved for two more.
 pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
     4 * bytes.div_ceil(PAYLOAD_BYTES - ENTRY_BYTES_MAX) as u64
 }
 
 const _: () = assert!(HEAD_BYTES + NoteSubject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
 
-/// Returns the maximum number of checkpoint root blocks needed to describe the list of recent changes.
+/// Returns the maximum number of directory blocks that a checkpoint needs to describe the list of recent changes (the
+/// store's bounded log of its latest writes).
 pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
     (recent.root_bytes(HEAD_BYTES) / (PAYLOAD_BYTES - HEAD_BYTES - RecentEntry::BYTES_MAX) + 1) as u64
 }
@@ -377,7 +383,8 @@ pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;
-/// Size of the largest root entry, excluding notes and view tables.
+/// Size in bytes of the largest entry of a checkpoint's directory, apart from the variable-length ones for metadata
+/// blobs (notes) and tables of snapshots.
 const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
 #[cfg(test)]

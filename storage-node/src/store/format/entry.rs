@@ -110,8 +110,9 @@ impl Entry {
         }
     }
 
-    /// Whether this entry continues the run that starts with `first`, `behind` slots earlier: it is the same hole, or
-    /// has the same version and a contiguous location.
+    /// Whether this entry extends the sequence of index entries that starts with `first`, `behind` slots earlier. It
+    /// does if both have no data and are equal, or if it has the same version and its data lies `behind` device blocks
+    /// after that of `first`.
     pub(crate) fn continues(self, first: Entry, behind: usize) -> bool {
         match first.data_place() {
             Some(place) => self.version() == first.version() && self.data_place() == Some(place + behind as u64),
@@ -119,8 +120,8 @@ impl Entry {
         }
     }
 
-    /// Returns the entry `behind` slots later in the contiguous data run that starts with this entry, with the given
-    /// `checksum`.
+    /// Returns the entry that follows this data entry by `behind` slots in a contiguous extent: same version, a device
+    /// location `behind` blocks further on, and the given `checksum`.
     pub(crate) fn continued(self, behind: usize, checksum: u32) -> Entry {
         Entry::new(self.version(), checksum, self.place() + behind as u64)
     }

@@ -165,7 +165,8 @@ impl Formatter {
         self.stage != Stage::Mark
     }
 
-    /// Sets [`Identity::iops`]. Call it as soon as `is_marked` returns `true`, before polling the next operation.
+    /// Sets [`Identity::iops`], the measured write rate to record in the superblock. Call it as soon as `is_marked`
+    /// returns `true`, before polling the next operation.
     pub fn set_iops(&mut self, iops: u32) {
         self.identity.iops = iops;
     }

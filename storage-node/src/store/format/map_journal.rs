@@ -14,7 +14,8 @@ pub(crate) enum PageBase {
     Previous,
     /// A page in which all blocks are free.
     Clear,
-    /// The page stored at this location, with an estimate of how many of its free blocks are in long runs.
+    /// The page stored at this location, with an estimate of how many of its free blocks are in large contiguous
+    /// extents.
     Stored(MapPointer, u16),
 }
 

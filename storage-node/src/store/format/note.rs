@@ -11,9 +11,10 @@ use crate::store::limits::NOTE_BYTES_MAX;
 /// Key under which a note (an opaque metadata blob) is stored. It also determines the note's lifetime.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum NoteSubject {
-    /// The signed card that states the cluster's incarnation. This note is kept permanently.
+    /// The signed certificate that states the cluster's incarnation, which changes when the cluster's metadata is
+    /// recovered. This note is kept permanently.
     Cluster,
-    /// A volume's descriptor. This note is removed together with the volume's seal.
+    /// A volume's descriptor: its name, size, key and settings. This note is removed together with the volume's seal.
     Volume(VolumeId),
     /// A group's configuration. This note is created and removed together with the replica.
     Group(GroupId),

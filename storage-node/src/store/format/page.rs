@@ -14,11 +14,11 @@ use crate::store::format::slice_writer::SliceWriter;
 use crate::store::limits::PAGE_ENTRIES;
 
 const SLOTS: usize = PAGE_ENTRIES as usize;
-/// Size of a packed page's header: the number of runs, the number of exceptions, and a bitmap of the slots that have
-/// data.
+/// Size in bytes of a packed (run-length compressed) index page's header: the number of runs, the number of exceptions
+/// (single entries that differ from their run), and a bitmap of the entries that have data.
 const HEAD_BYTES: usize = 2 + SLOTS / 8;
-/// Prefix of a block of packed pages. An unpacked page can never start with these bytes, because they would be an
-/// absent block with a checksum.
+/// Prefix that identifies a device block of packed (compressed) index pages. An uncompressed page can never start with
+/// these bytes, because they would decode as an absent block with a checksum, which is invalid.
 const MAGIC: [u8; 16] = *b"\0\0\0\0\0\0\0\0PAGE\0\0\0\0";
 /// Number of bytes available for packed pages in one device block.
 pub(crate) const PACKED_CAPACITY: usize = BLOCK_BYTES - MAGIC.len() - 8;
@@ -26,7 +26,8 @@ pub(crate) const PACKED_CAPACITY: usize = BLOCK_BYTES - MAGIC.len() - 8;
 /// An unpacked index page: one entry for each of its 256 blocks.
 pub(crate) type PlainPage = [Entry; SLOTS];
 
-/// An index page compressed into runs of contiguous blocks and single-block exceptions.
+/// An index page in compressed form: runs of blocks with one version and contiguous device locations, plus exceptions
+/// for single blocks that differ from their run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PackedPage(Box<[u8]>);
 
@@ -47,14 +48,16 @@ struct PackedSections<'a> {
     checksums: &'a [u8],
 }
 
-/// List of runs or exceptions in a packed page: ascending slot numbers, and the version and device location for each.
+/// One of the two lists in a run-length compressed index page: the starts of its runs, or its exceptions (single
+/// entries that differ from their run). Holds ascending entry positions, and the version and device location for each.
 struct LocatorList<'a> {
     slots: &'a [u8],
     locators: &'a [u8],
 }
 
-/// Calls `visit(slot, is_run)` for each slot that does not continue the current run. `is_run` is `true` if the slot
-/// starts a new run, and `false` if it is an exception.
+/// Splits an index page into runs: consecutive entries with one version and contiguous device locations, or equal
+/// entries without data. Calls `visit(slot, is_run)` for each entry that does not continue the current run. `is_run` is
+/// `true` if it starts a new run, and `false` if it is a single exception within the current one.
 fn find_runs(entries: &PlainPage, mut visit: impl FnMut(usize, bool)) {
     let mut start = 0;
     visit(0, true);
@@ -192,7 +195,8 @@ impl<'a> PackedSections<'a> {
         u32::from_le_bytes(self.checksums.as_chunks().0[rank])
     }
 
-    /// Calls `visit` for each slot with the slot number, the first entry of its run, and its offset within that run.
+    /// Calls `visit` for each of the 256 slots of the compressed index page, with the slot number, the first entry of
+    /// the run (sequence of contiguous blocks) that contains it, and its offset within that run.
     fn for_each(&self, mut visit: impl FnMut(usize, Entry, usize)) {
         let mut exception = 0;
         for (run, start) in self.runs.slots.iter().enumerate() {

@@ -11,7 +11,7 @@ use crate::store::format::record::{get_group, put_group};
 pub struct ScrubCursor {
     /// Group that the scan has reached.
     pub group: GroupId,
-    /// Position within `group`.
+    /// Position of the scan (chunk, layer and block) within `group`.
     pub at: Cursor,
 }
 

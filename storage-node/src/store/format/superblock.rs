@@ -33,8 +33,8 @@ const CRC_FIELD: usize = 12;
 
 /// Magic number of the mark that takes the superblock's place while a device is being formatted.
 const MARK_MAGIC: [u8; 8] = *b"CAIRNFMT";
-/// Number of significant bytes in a formatting mark: one sector, so that it is written atomically whatever the block
-/// held before.
+/// Number of significant bytes in the mark that identifies a device as being formatted: one sector, so that it is
+/// written atomically whatever the block held before.
 const MARK_BYTES: usize = 512;
 const _: () = assert!(FEATURE_LEVEL.0 <= u64::BITS, "each level has a feature bit");
 /// Bitmask of the read-only-compatible features that this program supports: none yet.

@@ -9,18 +9,22 @@ use crate::store::format::record::{get_group, put_group};
 use crate::store::index::stack::StackNumber;
 use crate::store::index::tables::Removal;
 
-/// Maximum size in bytes of a view-related root entry, including its header but excluding view table content. Also
-/// bounds the entry with a view's block counts.
+/// Maximum size in bytes of a snapshot-related entry in a checkpoint's directory, including its header but excluding
+/// any fragment of a snapshot table that it carries. Also bounds the entry with a snapshot's block counts.
 pub(crate) const VIEWS_ENTRY_BYTES_MAX: usize = 40;
-/// Maximum number of view table bytes per root entry. Tables are split because an entry cannot cross a block boundary.
+/// Maximum number of bytes of an encoded view table (a volume's table of snapshots) in one entry of a checkpoint's
+/// directory. Tables are split because an entry cannot cross a block boundary.
 const PIECE_BYTES_MAX: usize = 512;
-/// Encoded size of a view table's stamp: generation, number and proof.
+/// Encoded size in bytes of the stamp that orders and authenticates a view table (a volume's table of snapshots):
+/// generation, number and signed proof.
 pub(super) const STAMP_BYTES: usize = 8 + cairn_proto::signed::TableProof::BYTES;
 
-/// A view-related entry in a checkpoint's root.
+/// An entry in a checkpoint's directory that concerns snapshots: a fragment of a volume's table of snapshots, or
+/// snapshot-related state of one replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ViewsEntry {
-    /// A fragment of an encoded view table. The fragments of one table are stored consecutively.
+    /// A fragment of an encoded view table (a volume's table of snapshots). The fragments of one table are stored
+    /// consecutively.
     TablePiece {
         volume: VolumeId,
         is_last: bool,
@@ -98,13 +102,15 @@ pub(super) fn get_flag(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     Ok(reader.count("flag", 1)? == 1)
 }
 
-/// Returns the encoded size of `table` in bytes, including its stamp.
+/// Returns the encoded size in bytes of `table`, a volume's table of snapshots, including the stamp that orders and
+/// authenticates it.
 pub(super) fn table_bytes(table: &StampedTable) -> usize {
     STAMP_BYTES + table.table.encoded_bytes()
 }
 
-/// Returns the maximum number of bytes that `table` adds to a checkpoint root. This is twice its size, because each
-/// fragment may leave as much unused in the preceding block.
+/// Returns the maximum number of bytes that `table`, a volume's table of snapshots, adds to a checkpoint's directory.
+/// This is twice its size: it is stored in fragments that cannot cross a block boundary, so each may leave as much
+/// unused in the preceding block.
 pub(crate) fn table_bytes_max(table: &StampedTable) -> usize {
     let bytes = table_bytes(table);
     2 * (bytes + bytes.div_ceil(PIECE_BYTES_MAX) * VIEWS_ENTRY_BYTES_MAX)

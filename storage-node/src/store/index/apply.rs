@@ -120,8 +120,8 @@ impl Index {
         }
     }
 
-    /// Raises the seal of `volume` to `generation`. [`Generation::NONE`] instead removes the seal, along with the
-    /// volume's note and view table.
+    /// Raises the seal of `volume` (the highest generation seen) to `generation`. [`Generation::NONE`] instead removes
+    /// the seal, along with the volume's stored descriptor and table of snapshots.
     fn seal(&mut self, volume: VolumeId, generation: Generation) {
         if generation == Generation::NONE {
             self.seals.remove(&volume);
@@ -291,7 +291,8 @@ impl Index {
         });
     }
 
-    /// Writes the hole `to` over the blocks of `at` that it may replace under the rule `apply`.
+    /// Sets the blocks of `at` to the hole `to` (absent or zero, with a version), wherever the version rule `apply`
+    /// allows the existing block to be replaced.
     fn punch(&mut self, at: &Target, to: UniformHole, apply: ApplyMode, effects: &mut Effects) {
         if self.has_table(at.group) {
             return self.put(at, Put::Hole(to, apply), effects);
@@ -323,8 +324,8 @@ impl Index {
 }
 
 impl PageEditor<'_> {
-    /// Writes the hole `to` over those `slots` of `page` whose version satisfies `hole_effect`. Returns the change in the
-    /// number of data blocks.
+    /// Sets those `slots` of index page `page` whose current version satisfies `gives_way` to the hole `to` (absent or
+    /// zero, with a version). Returns the change in the number of data blocks.
     fn punch(
         &mut self,
         chunk: &mut Chunk,
@@ -333,13 +334,13 @@ impl PageEditor<'_> {
         to: UniformHole,
         gives_way: impl Fn(Version) -> bool,
     ) -> i64 {
-        let synced_through = slots.len() == PAGE_ENTRIES as usize;
+        let covers_page = slots.len() == PAGE_ENTRIES as usize;
         match chunk.pages.get_or_insert(page, Page::Uniform(chunk.floor)) {
-            Page::Uniform(uniform) if synced_through && gives_way(uniform.version) => {
+            Page::Uniform(uniform) if covers_page && gives_way(uniform.version) => {
                 *uniform = to;
                 return 0;
             }
-            Page::Uniform(uniform) if synced_through || !gives_way(uniform.version) => return 0,
+            Page::Uniform(uniform) if covers_page || !gives_way(uniform.version) => return 0,
             _ => {}
         }
         let is_changed =
@@ -362,7 +363,8 @@ impl PageEditor<'_> {
         delta
     }
 
-    /// Replaces `page` with the uniform `hole`, if given, which needs no per-block entries.
+    /// If `hole` is given, all blocks of index page `page` are in that same absent or zero state, and the page's 256
+    /// entries are replaced with this single value.
     fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<UniformHole>) {
         if let Some(hole) = hole {
             self.release(chunk, page);
@@ -421,7 +423,8 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut PageEditor<'_>) -> i64
     0
 }
 
-/// Removes uniform pages that equal the chunk's floor (its default hole), since they need not be listed.
+/// Removes the index pages whose blocks all equal the chunk's floor, the absent or zero state that applies to every
+/// page that the chunk does not list.
 fn drop_pages_at_floor(chunk: &mut Chunk) {
     for page in chunk.pages.keys() {
         if matches!(chunk.pages.get(&page), Some(Page::Uniform(uniform)) if *uniform == chunk.floor) {
@@ -430,7 +433,8 @@ fn drop_pages_at_floor(chunk: &mut Chunk) {
     }
 }
 
-/// Records in `effects` that entry `new` replaces `old`. Returns the change in the number of data blocks.
+/// Records in `effects` the device blocks that become used and free when index entry `new` replaces `old`. Returns the
+/// change in the number of data blocks.
 fn count(old: Entry, new: Entry, effects: &mut Effects) -> i64 {
     let old = old.data_place();
     let new = new.data_place();

@@ -28,18 +28,20 @@ pub(crate) struct Change {
 /// Per-chunk buffer of index entries from small writes that are not yet merged into the chunk's index pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Buffer {
-    /// Snapshot version at which the chunk's view began, as of the buffered writes. Saved so that later view tables
-    /// cannot alter which blocks a merge frees (rule B3).
+    /// Last version of the preceding snapshot at the time the writes were buffered. A merge frees only replaced blocks
+    /// with a higher version, since older ones belong to a snapshot. The value is saved here because deleting a
+    /// snapshot later would change it, and the merge would then free a block twice (rule B3).
     born_above: Version,
     /// Buffered entries, sorted by block.
     changes: Vec<Change>,
 }
 
-/// The entries of an index page with its buffered changes applied.
+/// The entries of an index page after applying the small writes that are still buffered for it.
 #[derive(Debug)]
 pub(crate) struct MergedPage {
     pub(crate) entries: PlainPage,
-    /// Device blocks whose data the buffered changes have replaced. They stay allocated until the merge.
+    /// Device blocks whose data the buffered small writes have replaced. They stay allocated until these writes are
+    /// merged into the index page.
     pub(crate) replaced: Vec<u64>,
 }
 
@@ -99,8 +101,9 @@ impl Buffer {
         taken
     }
 
-    /// Whether the entry `hidden`, which a buffered change replaces, was written in the chunk's own view, so that the
-    /// merge frees its data. Otherwise it is inherited, and its device block may have been reused by now.
+    /// Whether the entry `hidden`, which a buffered write replaces, was written after the preceding snapshot, so that
+    /// merging the buffer frees its data. Otherwise it is inherited from a snapshot, and its device block may have been
+    /// freed and reused by now.
     pub(super) fn owns(&self, hidden: Entry) -> bool {
         hidden.version() > self.born_above
     }
@@ -116,7 +119,8 @@ impl Buffer {
         MergedPage { entries, replaced }
     }
 
-    /// Whether the buffer can accept `count` more changes for a view that began at snapshot version `born_above`.
+    /// Whether the buffer has capacity for `count` more entries within `changes_max`, and the entries already in it
+    /// were written after the same snapshot, whose last version is `born_above`.
     fn can_accept(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
         self.len() + count <= changes_max && (self.changes.is_empty() || self.born_above == born_above)
     }
@@ -188,11 +192,12 @@ impl MergedPage {
 }
 
 impl Chunk {
-    /// Returns the bitmask of the pages that are most profitable to merge: those in the device block with the most
-    /// buffered changes, plus changed pages that currently have no device block.
+    /// Returns the bitmask of the index pages into which merging the chunk's buffered small writes is most profitable:
+    /// those stored in the device block with the most buffered entries, plus pages with buffered entries that currently
+    /// have no device block.
     ///
-    /// A page that is alone in its block is merged together with a second such page. Otherwise blocks would only ever
-    /// split.
+    /// A page that is alone in its block is merged together with a second such page, so that the two can share a block
+    /// afterwards. Otherwise blocks would only ever split.
     pub(crate) fn pages_to_merge(&self) -> u64 {
         let mut counts = [0; PAGES_PER_CHUNK as usize];
         for change in &self.buffer.changes {
@@ -219,13 +224,15 @@ impl Chunk {
 }
 
 impl Index {
-    /// Returns the total number of buffered changes, including those in leaves that are not in memory.
+    /// Returns the number of small-write index entries that are buffered and not yet merged into their index pages,
+    /// including those in leaves that are not in memory.
     pub(crate) fn changes_buffered(&self) -> u64 {
         self.totals.changes as u64
     }
 
-    /// Whether a data write to `at` may go into its chunk's change buffer (rule B1), and would benefit from it.
-    /// `beside` returns how many other changes the chunk may receive before this one.
+    /// Whether the index entries of a data write to `at` may be buffered in its chunk instead of updating the index
+    /// page, and would benefit from that. The write must go to the volume's writable head and be newer than everything
+    /// in the chunk (rule B1). `beside` returns how many other entries the buffer may receive before this write.
     pub(crate) fn may_buffer(
         &self,
         at: &Target,
@@ -297,8 +304,9 @@ impl Index {
         }
     }
 
-    /// Returns the pages and leaves that a merge record for the bitmask `pages` needs. With `pages` zero, returns those
-    /// that a buffered write needs.
+    /// Returns the index parts that must be in memory to merge the buffered small writes of chunk `key` into the pages
+    /// in the bitmask `pages`. With `pages` zero, returns only the chunk's leaf, which is all that buffering a write
+    /// needs.
     pub(super) fn needs_to_merge(&self, key: ChunkKey, pages: u64) -> RequiredParts {
         let mut needs = RequiredParts::default();
         needs.add_leaves(self, key..=key);
@@ -306,8 +314,8 @@ impl Index {
         needs
     }
 
-    /// Applies a merge record: moves the buffered changes of the bitmask `pages` into these index pages. The changes of
-    /// a lost page are dropped.
+    /// Moves the buffered small writes of chunk `key` into the index pages in the bitmask `pages`, which is the effect
+    /// of a `Merge` log record. The buffered writes of a lost page are dropped.
     pub(super) fn merge(&mut self, key: ChunkKey, pages: u64, effects: &mut Effects) {
         let changed = self.chunks.get(&key).map_or(0, |chunk| chunk.buffer.mask() & pages);
         if changed != 0 {
@@ -325,8 +333,8 @@ impl Index {
         }
     }
 
-    /// Removes and returns up to `count_max` chunks whose change buffers are nearly full. The caller puts back any that
-    /// it cannot merge yet.
+    /// Removes and returns up to `count_max` chunks whose buffer of small writes is nearly full. The caller merges
+    /// these buffers into the index pages, and puts back any chunk that it cannot merge yet.
     pub(crate) fn take_nearly_full(&mut self, count_max: usize) -> Vec<ChunkKey> {
         let crowded = std::iter::from_fn(|| self.nearly_full.pop_first()).take(count_max);
         let is_crowded = |key: &ChunkKey| {

@@ -19,14 +19,15 @@ pub(super) struct Cache {
     pub(super) resident: BTreeSet<PageKey>,
     /// Pages changed since the last checkpoint started.
     pub(super) dirty: BTreeSet<PageKey>,
-    /// Pages that were unpacked for modification, oldest first. Some may since have been repacked or removed.
+    /// Index pages that were decompressed for modification, oldest first. Some may since have been recompressed or
+    /// removed.
     pub(super) opened: VecDeque<PageKey>,
     /// Memory used by all resident pages, in bytes.
     pub(super) memory: usize,
     /// Memory used by the dirty pages, in bytes.
     pub(super) dirty_memory: usize,
-    /// Number of device blocks that the dirty pages used to occupy, plus one for each new page. Bounds the number of
-    /// page blocks that replay reads.
+    /// Number of device blocks that the dirty index pages occupied before they were changed, plus one for each new
+    /// page. Bounds the number of such blocks that log replay must read after a crash.
     pub(super) dirty_blocks: usize,
 }
 
@@ -41,18 +42,20 @@ pub(crate) struct PageEditor<'a> {
     pub(crate) effects: &'a mut Effects,
 }
 
-/// The entries that merging buffered changes has replaced, for updating the block counts of views.
+/// Tally of the index entries that were replaced when buffered small writes were merged into their pages. Used to
+/// update the per-snapshot block counts.
 #[derive(Debug, Default)]
 pub(super) struct MergeCounts {
-    /// Number of data blocks that the merges have freed.
+    /// Number of data blocks freed by merging buffered small writes into their index pages.
     pub(super) freed: u64,
-    /// Page number and version of each inherited data block that the merges have replaced.
+    /// Index page number and version of each data block that was inherited from an older snapshot and has been replaced
+    /// by a merged write. Such a block is not freed.
     pub(super) hidden: Vec<(u8, Version)>,
 }
 
 impl Cache {
-    /// Packs or unpacks `page` with `convert`, and updates the memory accounting. `epoch` is the index's current epoch,
-    /// which identifies dirty pages.
+    /// Compresses or decompresses `page` with `reform`, and updates the memory accounting. `epoch` is the index's
+    /// current checkpoint counter; a page stamped with that value is dirty.
     pub(super) fn convert(&mut self, page: &mut ResidentPage, epoch: u64, reform: fn(&mut ResidentPage)) {
         let before = page.memory();
         reform(page);
@@ -77,8 +80,9 @@ impl Cache {
 }
 
 impl PageEditor<'_> {
-    /// Marks the in-memory `page` dirty before it is modified or removed. Other in-memory pages in the same device
-    /// block become dirty too, so that the block is freed and they share a new one.
+    /// Marks the in-memory index page `page` dirty before it is modified or removed. Other in-memory pages stored in
+    /// the same device block become dirty too, so that the next checkpoint rewrites them together and the old block can
+    /// be freed.
     pub(super) fn begin_change(&mut self, chunk: &mut Chunk, page: u8) {
         let resident = chunk.resident_mut(page);
         resident.used.set(true);
@@ -104,8 +108,9 @@ impl PageEditor<'_> {
             .extend(home.filter(|_| is_left).map(|home| home.place));
     }
 
-    /// Returns the unpacked entries of `page` for modification, creating them if it was a uniform hole. Its buffered
-    /// changes are merged first (rule B2). Returns `None` if the page is lost.
+    /// Returns the 256 entries of index page `page` in modifiable form, creating them if the page was a single absent
+    /// or zero value. Small writes buffered for the page are merged into it first (rule B2). Returns `None` if the page
+    /// is lost.
     pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut PlainPage> {
         let key = self.chunk.page(page);
         let changes = chunk.buffer.take(page);
@@ -140,14 +145,15 @@ impl PageEditor<'_> {
         chunk.resident_mut(page).entries_mut()
     }
 
-    /// Removes `page` from the chunk's layer, without freeing the data that it references.
+    /// Removes index page `page` from `chunk`. The data blocks that it references are not freed, because pages of other
+    /// snapshots may share them.
     pub(super) fn detach(&mut self, chunk: &mut Chunk, page: u8) {
         self.release(chunk, page);
         chunk.take(page);
     }
 
-    /// Releases the memory and on-disk location of `page`, and the data that its buffered changes have replaced. Leaves
-    /// `Page::Lost` as a placeholder for the caller to replace.
+    /// Releases the memory and on-disk location of index page `page`, and the data blocks that small writes buffered
+    /// for it have replaced. Leaves `Page::Lost` as a placeholder for the caller to replace.
     pub(super) fn release(&mut self, chunk: &mut Chunk, page: u8) {
         match chunk.pages.get(&page) {
             None | Some(Page::Uniform(_)) => return,
@@ -162,8 +168,8 @@ impl PageEditor<'_> {
         }
     }
 
-    /// Marks the device block `pointer` as unused by the next checkpoint, unless another page of `chunk` is still stored
-    /// in it.
+    /// Marks the device block `home` as unused by the next checkpoint, unless another index page of `chunk` is still
+    /// stored in it.
     pub(super) fn release_block(&mut self, chunk: &Chunk, home: PagePointer) {
         if chunk.pages_at(home) == 0 {
             self.effects.stale.push(home.place);

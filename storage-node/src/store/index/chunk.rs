@@ -16,7 +16,8 @@ use crate::store::index::resident::ResidentPage;
 use crate::store::index::visible::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// Index key of one chunk in one layer of a group. Its ordering is the order in which blocks are listed.
+/// Key of one chunk in the index: its group, its number, and a layer (the writes between two snapshots). Keys sort in
+/// the order in which blocks are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ChunkKey {
     pub(crate) group: GroupId,
@@ -38,8 +39,8 @@ pub(crate) struct PagePointer {
     pub(crate) crc: u32,
 }
 
-/// State of one index page (256 blocks) of a chunk. An unlisted page, if the layer has it, is a uniform hole equal to
-/// the chunk's floor.
+/// State of one index page (256 blocks) of a chunk. A chunk need not list a page whose blocks all have the chunk's
+/// default absent or zero state, `Chunk::floor`.
 #[derive(Clone, Debug)]
 pub(crate) enum Page {
     Uniform(UniformHole),
@@ -50,7 +51,8 @@ pub(crate) enum Page {
 }
 
 impl Page {
-    /// Returns the on-disk location of the page's current content, or `None` if the page is dirty, uniform or lost.
+    /// Returns the on-disk location of the page's current content, or `None` if the page is dirty, lost, or a single
+    /// absent or zero value that needs no device block.
     pub(crate) fn pointer(&self) -> Option<PagePointer> {
         match self {
             Page::OnDisk(home) => Some(*home),
@@ -60,13 +62,15 @@ impl Page {
     }
 }
 
-/// The index of one chunk in one layer.
+/// The index of one chunk in one layer (the writes between two snapshots): its index pages, and the small writes
+/// buffered for them.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) floor: UniformHole,
     pub(crate) pages: PageTable,
-    /// Bitmask of the pages to which `floor` does not apply. Unless such a page is listed in `pages`, this layer does
-    /// not have it (rule V6).
+    /// Bitmask of the index pages to which the chunk's default absent or zero state (`floor`) does not apply. Unless
+    /// such a page is listed in `pages`, this layer has no entries for its blocks, which are inherited from an older
+    /// snapshot (rule V6).
     off_floor: u64,
     /// Upper bound on the versions of the chunk's blocks.
     pub(crate) newest: Version,
@@ -83,7 +87,8 @@ impl Chunk {
         buffer: Buffer::EMPTY,
     };
 
-    /// Returns the bitmask of the unlisted pages that take the value of the chunk's `floor`.
+    /// Returns the bitmask of the index pages that are not listed explicitly and whose blocks all have the chunk's
+    /// default absent or zero state, `floor`.
     fn at_floor(&self) -> u64 {
         if self.floor == UniformHole::NEVER {
             0
@@ -92,7 +97,8 @@ impl Chunk {
         }
     }
 
-    /// Returns the bitmask of the pages that this layer has. All other pages are inherited from lower layers.
+    /// Returns the bitmask of the index pages that this chunk has in its own layer (the writes between two snapshots).
+    /// The blocks of all other pages are inherited from earlier layers.
     pub(crate) fn mask(&self) -> u64 {
         self.pages.mask() | self.at_floor()
     }
@@ -101,13 +107,14 @@ impl Chunk {
         self.mask() >> page & 1 == 1
     }
 
-    /// Whether `page` has per-block entries, as opposed to being missing or a uniform hole.
+    /// Whether index page `page` has an entry for each block, as opposed to being missing or a single absent or zero
+    /// value for all 256 blocks.
     pub(crate) fn is_listed(&self, page: u8) -> bool {
         !matches!(self.pages.get(&page), None | Some(Page::Uniform(_)))
     }
 
-    /// Removes `page` from this layer. Returns it if it was listed explicitly, rather than implied by the chunk's
-    /// `floor`.
+    /// Removes index page `page` from this chunk. Returns the page if it was listed explicitly, rather than implied by
+    /// the chunk's default absent or zero state, `floor`.
     pub(crate) fn take(&mut self, page: u8) -> Option<Page> {
         self.off_floor |= 1 << page;
         if self.at_floor() == 0 {
@@ -116,7 +123,8 @@ impl Chunk {
         self.pages.remove(page)
     }
 
-    /// Adds `page` as a uniform `hole`. If the chunk has no `floor` yet, this hole becomes the floor.
+    /// Adds index page `page` with all its blocks in the absent or zero state `hole`. If the chunk has no default state
+    /// for unlisted pages (`floor`) yet, `hole` becomes that default.
     pub(crate) fn add_hole(&mut self, page: u8, hole: UniformHole) {
         self.pages.get_or_insert(page, Page::Uniform(hole));
         if hole == UniformHole::NEVER || ![UniformHole::NEVER, hole].contains(&self.floor) {
@@ -136,8 +144,9 @@ impl Chunk {
         Some(Entries::of(self, page_of(block))?.get(slot_of(block)))
     }
 
-    /// Returns the entries of `page` for direct modification, if it is already dirty in `epoch`, unpacked, and without
-    /// buffered changes.
+    /// Returns the entries of index page `page` if they can be modified without further bookkeeping: the page is
+    /// already dirty (stamped with the current checkpoint counter `epoch`), is decompressed, and has no buffered
+    /// writes.
     pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut PlainPage> {
         let has_changes = !self.buffer.of_page(page).is_empty();
         match self.pages.get_mut(&page) {
@@ -154,13 +163,14 @@ impl Chunk {
         }
     }
 
-    /// Returns the bitmask of the pages stored in the device block `pointer`.
+    /// Returns the bitmask of the chunk's index pages that are stored in the device block `home`.
     pub(crate) fn pages_at(&self, home: PagePointer) -> u64 {
         let pages = self.pages.iter().filter(|(_, page)| page.pointer() == Some(home));
         pages.fold(0, |mask, (number, _)| mask | 1 << number)
     }
 
-    /// Whether the chunk has no pages and no floor, as if never written. Such a chunk is omitted from its leaf.
+    /// Whether the chunk has no index pages and no default zero or discarded state (`floor`), as if never written. Such
+    /// a chunk is omitted from its index leaf.
     pub(crate) fn is_unwritten(&self) -> bool {
         self.pages.is_empty() && self.floor == UniformHole::NEVER
     }
@@ -242,7 +252,8 @@ pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize
 const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 2;
 
 impl PageKey {
-    /// Returns the key of the page that covers the same blocks in `layer`.
+    /// Returns the key of the index page that covers the same blocks in `layer`, that is, in another interval of the
+    /// volume's snapshot history.
     pub(crate) fn in_layer(self, layer: Layer) -> PageKey {
         self.chunk.in_layer(layer).page(self.page)
     }

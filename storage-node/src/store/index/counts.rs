@@ -10,15 +10,18 @@ use crate::store::index::change::MergeCounts;
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::{Effects, Index};
 
-/// Data block counts of one view in one replica. Taking a snapshot does not change any count.
+/// Data block counts of one view (a snapshot or the writable head) in one replica. Taking a snapshot does not change
+/// any count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Counts {
-    /// Number of blocks written in this view and not yet freed.
+    /// Number of blocks written in this view (snapshot or writable head) and not yet freed.
     pub(crate) new: u64,
-    /// Number of blocks written in the parent view that this view has overwritten or discarded.
+    /// Number of blocks written in the parent snapshot that this view has overwritten or discarded. Deleting the parent
+    /// would free them if this is its only child.
     pub(crate) hidden: u64,
-    /// Whether `hidden` is being recounted after this view or its parent absorbed a deleted view. If so, it covers only
-    /// the pages that the removal scan has passed.
+    /// Whether `hidden` is being recounted because this view or its parent has taken over the blocks of a deleted
+    /// snapshot. If so, the count covers only the index pages that the background cleanup after the deletion has
+    /// reached.
     pub(crate) is_recounted: bool,
 }
 
@@ -35,7 +38,7 @@ impl Index {
         }
     }
 
-    /// Removes and returns the block counts of all views in the replica of `group`.
+    /// Removes and returns the block counts of all views (snapshots and writable head) in the replica of `group`.
     pub(super) fn take_counts(&mut self, group: GroupId) -> Vec<(Layer, Counts)> {
         let all = self.layers.range((group, Layer(0))..=(group, Layer(u32::MAX)));
         let all: Vec<_> = all.map(|((_, view), counts)| (*view, *counts)).collect();
@@ -45,7 +48,8 @@ impl Index {
         all
     }
 
-    /// Adds `delta` to the data block counts of the replica and the view that `key` belongs to.
+    /// Adds `delta` to the data block counts of the replica and of the view (snapshot or writable head) that `key`
+    /// belongs to.
     pub(super) fn count_blocks(&mut self, key: ChunkKey, delta: i64, effects: &mut Effects) {
         if delta == 0 {
             return;
@@ -61,9 +65,9 @@ impl Index {
         self.change_counts(key.group, key.layer, |counts| add(&mut counts.new));
     }
 
-    /// Updates the view's block counts after buffered changes of chunk `key` were merged. The view table may have
-    /// changed since the writes. Merges run in the background, so a wrong count is clamped rather than treated as an
-    /// error.
+    /// Updates the per-snapshot block counts after buffered small writes of chunk `key` were merged into its index
+    /// pages. Snapshots may have been taken or deleted since the writes. Merges run in the background, so a wrong count
+    /// is clamped rather than treated as an error.
     pub(super) fn count_merges(&mut self, key: ChunkKey, merges: MergeCounts, effects: &mut Effects) {
         if merges.freed == 0 && merges.hidden.is_empty() {
             return;
@@ -80,8 +84,8 @@ impl Index {
         }
     }
 
-    /// Adds `delta` to the number of parent blocks hidden by the view of page `at`. Saturates, because lost pages may
-    /// have left the count too low.
+    /// Adds `delta` to the number of the parent snapshot's blocks that the view of page `at` has overwritten or
+    /// discarded. Saturates, because lost index pages may have left the count too low.
     pub(super) fn count_hidden(&mut self, at: PageKey, delta: i64) {
         let ChunkKey { group, layer, .. } = at.chunk;
         if delta != 0 && !(self.awaits_removal(at) && self.counts(group, layer).is_recounted) {
@@ -91,8 +95,9 @@ impl Index {
         }
     }
 
-    /// Transfers the block counts of deleted views to the views in `merged`, which inherit their blocks. The removal
-    /// scan restarts, and recounts the hidden blocks.
+    /// Transfers the block counts of deleted snapshots to the views in `merged`, the children that take over their
+    /// blocks. The counts of overwritten parent blocks that this invalidates are reset, and the background cleanup of
+    /// the deleted snapshots recounts them.
     pub(super) fn merge_counts(&mut self, group: GroupId, table: &ViewTable, merged: &BTreeSet<Layer>) {
         let mut recounted: Vec<Layer> = recounted_views(table, merged).collect();
         let mut blocks = 0;
@@ -112,7 +117,8 @@ impl Index {
         self.replicas.get_mut(&group).expect("only replicas are counted").blocks = blocks;
     }
 
-    /// See [`Store::usage`](crate::store::Store::usage).
+    /// Returns the block usage of each view (snapshot or writable head) in the replica of `group`. See
+    /// [`Store::usage`](crate::store::Store::usage).
     pub(crate) fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         let table = self.views(group.volume);
         let usage = |view: Layer| {
@@ -129,7 +135,8 @@ impl Index {
     }
 }
 
-/// Returns the views whose hidden blocks must be recounted: those in `merged`, and their children.
+/// Returns the views whose count of overwritten parent blocks must be recomputed after a snapshot deletion: those in
+/// `merged`, which have taken over a deleted snapshot's blocks, and their children.
 pub(crate) fn recounted_views(table: &ViewTable, merged: &BTreeSet<Layer>) -> impl Iterator<Item = Layer> {
     let views = table.views().iter();
     views

@@ -12,8 +12,8 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, page_of};
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 
-/// Damaged blocks found by reads and the scrub, keyed by the view in which they were written. A copy of the same
-/// version may replace such a block.
+/// Damaged blocks found by reads and the scrub, keyed by the view (snapshot or writable head) in which they were
+/// written. A copy of the same version from another replica may replace such a block.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     blocks: BTreeSet<(ChunkKey, u32)>,
@@ -52,8 +52,9 @@ impl Index {
         self.damage.blocks.iter()
     }
 
-    /// Removes the damage marks of views that the view table `new` merges or deletes. Returns those of the blocks whose
-    /// index pages are in memory; the next read rediscovers the others.
+    /// Removes the damage marks of those views of `volume` that the new snapshot table `new` deletes, or merges with a
+    /// deleted snapshot. Returns the removed marks of blocks whose index pages are in memory, so that they can be
+    /// restored under the new table. Other damage is rediscovered by the next read.
     pub(super) fn take_damage(
         &mut self,
         volume: VolumeId,
@@ -71,8 +72,8 @@ impl Index {
         known
     }
 
-    /// Restores the damage marks removed by `take_damage`, for the `blocks` that are still visible in a view of the new
-    /// table.
+    /// Restores the damage marks that `take_damage` removed before a volume's table of snapshots changed, for those
+    /// `blocks` that a remaining snapshot or the writable head still contains.
     pub(super) fn restore_damage(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
         for (key, block, entry) in blocks {
             if let Some(key) = self

@@ -27,7 +27,7 @@ pub(crate) struct FrozenIndex {
     pub(super) blocks: PageBlocks,
     /// Memory used by the dirty pages and leaves when the checkpoint started, in bytes.
     pub(super) held_memory: usize,
-    /// Number of dirty page blocks and leaves when the checkpoint started.
+    /// Number of device blocks of index pages and leaves that were dirty when the checkpoint started.
     pub(super) changed: usize,
     /// Device blocks allocated for the index pages yet to be encoded.
     places: VecDeque<Extent>,
@@ -37,7 +37,8 @@ pub(crate) struct FrozenIndex {
     pub(crate) leaves: BTreeSet<ChunkKey>,
     /// Saved content of the leaves yet to be encoded that have changed since the checkpoint started.
     leaf_images: BTreeMap<ChunkKey, LeafImage>,
-    /// Saved root entries of the leaves that have changed since the checkpoint started.
+    /// For each index leaf that has changed since the checkpoint started, the location and size that it had at that
+    /// time, for the checkpoint's directory.
     listed: BTreeMap<ChunkKey, (LeafRef, LeafSize)>,
     /// Encoded page blocks with their device locations, waiting to be written.
     encoded: VecDeque<(u64, Bytes)>,
@@ -47,14 +48,15 @@ pub(crate) struct FrozenIndex {
 /// all its pages.
 pub(crate) type PageBlocks = BTreeMap<PageKey, u64>;
 
-/// Reference to an index leaf in a checkpoint's root.
+/// Reference to an index leaf in a checkpoint's root (its top-level directory).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeafRef {
     /// The leaf's key range contains no chunks.
     Empty,
     Stored(PagePointer),
     Lost,
-    /// The leaf is written by the checkpoint in progress, and its location must be looked up there.
+    /// The leaf is written by the checkpoint in progress. Its device location is assigned only then, and must be looked
+    /// up in that checkpoint's `leaf_pointers`.
     Frozen,
 }
 
@@ -76,8 +78,8 @@ impl FrozenIndex {
         (last.chunk == key.chunk && pages >> key.page & 1 == 1).then_some(*last)
     }
 
-    /// Encodes the block that holds page `key`, unless that is already done, and assigns its on-disk location to all
-    /// pages in it.
+    /// Encodes, for the checkpoint in progress, the device block that holds index page `key`, unless that is already
+    /// done. Assigns the block's on-disk location to all pages in it.
     pub(super) fn encode_block_of(&mut self, key: PageKey, chunk: &mut Chunk, cache: &mut Cache, epoch: u64) {
         let Some(mask) = self.block_of(key).and_then(|last| self.blocks.remove(&last)) else {
             return;
@@ -147,8 +149,8 @@ impl Index {
         blocks.into_iter().collect()
     }
 
-    /// Freezes all dirty pages and leaves for a new checkpoint. `places` are the device locations for the page
-    /// [blocks](Index::dirty_blocks).
+    /// Marks all dirty index pages and leaves as belonging to a new checkpoint, which writes them as they are now, even
+    /// if later batches change them. `places` are the device locations for the page [blocks](Index::dirty_blocks).
     pub(crate) fn freeze(&mut self, blocks: PageBlocks, places: Vec<Extent>) {
         let frozen = &self.frozen;
         assert!(frozen.blocks.is_empty() && frozen.leaves_left() == 0 && frozen.encoded.is_empty());
@@ -170,8 +172,9 @@ impl Index {
         self.epoch += 1;
     }
 
-    /// Returns the root entries of the leaves from key `from` on, as of the start of the checkpoint. `None` marks a
-    /// leaf that is not part of it. Nothing is copied, because a large device has millions of leaves.
+    /// Returns the location and size of each index leaf from key `from` on, as of the start of the checkpoint in
+    /// progress, for listing in its directory. `None` marks a leaf that is not part of the checkpoint. Nothing is
+    /// copied, because a large device has millions of leaves.
     pub(crate) fn frozen_leaves(
         &self,
         from: ChunkKey,
@@ -188,10 +191,10 @@ impl Index {
         })
     }
 
-    /// Removes empty leaves and gives their key ranges to the preceding leaf, unless that one is lost.
+    /// Removes empty index leaves and gives their key ranges to the preceding leaf, unless that one is lost.
     ///
-    /// This must wait for the start of a checkpoint, because a batch's needs are loaded before its first record is
-    /// applied. Otherwise:
+    /// This is done only when a checkpoint starts, never while a batch is applied, because the leaves that a batch
+    /// needs are loaded before its first record is applied. Otherwise:
     /// 1. One record empties a leaf, while the preceding leaf is only on the device.
     /// 2. The next record writes a chunk in the empty leaf's range, which was in memory when the batch was planned.
     /// 3. That range now belongs to the preceding leaf, which has not been loaded, neither now nor in any replay.
@@ -251,8 +254,8 @@ impl Index {
         Some((from, block, crc))
     }
 
-    /// Records that the checkpoint writes the leaf at `from` to `pointer`. Returns `false` if the leaf has changed since
-    /// it was frozen, in which case the next checkpoint will not use that block.
+    /// Records that the checkpoint writes the index leaf at `from` to the device location `home`. Returns `false` if
+    /// the leaf has changed since the checkpoint started, in which case the next checkpoint will not use that block.
     pub(crate) fn leaf_encoded(&mut self, from: ChunkKey, home: PagePointer) -> bool {
         let frozen_in = self.epoch - 1;
         match self.leaves.get_mut(&from) {
@@ -264,7 +267,8 @@ impl Index {
         }
     }
 
-    /// Marks the frozen pages and leaves as stored. Called once the checkpoint is durable.
+    /// Marks the index pages and leaves that the checkpoint has written as stored, so that they can be evicted. Called
+    /// once the checkpoint is durable.
     pub(crate) fn checkpoint_stored(&mut self) {
         self.stored = self.epoch - 1;
         self.frozen = FrozenIndex::default();

@@ -39,7 +39,8 @@ pub(crate) struct Leaf {
     pub(crate) state: LeafState,
     /// On-disk location of the leaf's current content, or `None` if the leaf is dirty or empty.
     pub(crate) pointer: Option<PagePointer>,
-    /// Value of `Index::epoch` at the leaf's last change, or zero if it is unchanged since it was read.
+    /// Value of the checkpoint counter `Index::epoch` at the leaf's last change, or zero if it is unchanged since it
+    /// was read.
     pub(crate) epoch: u64,
     /// Recently-used bit for eviction. Accesses to the leaf's pages do not set it, because a leaf with a resident page
     /// is never evicted.
@@ -56,9 +57,10 @@ pub(crate) struct LeafSize {
     pub(crate) bytes: usize,
     /// Memory used by the chunks in bytes, excluding their resident pages.
     pub(crate) memory: usize,
-    /// Number of index pages with per-block entries, as opposed to uniform holes.
+    /// Number of index pages that have an entry for each block, as opposed to a single absent or zero value for
+    /// all 256.
     pub(crate) pages: usize,
-    /// Number of buffered changes not yet merged into their index pages.
+    /// Number of index entries of small writes that are buffered and not yet merged into their index pages.
     pub(crate) changes: usize,
 }
 
@@ -74,7 +76,7 @@ impl Leaf {
         }
     }
 
-    /// Creates a leaf from its entry in a checkpoint's root. A `state` of `None` means an empty leaf.
+    /// Creates an index leaf from its entry in a checkpoint's directory. A `state` of `None` means an empty leaf.
     pub(crate) fn listed(state: Option<LeafState>, size: LeafSize) -> Leaf {
         let mut leaf = Leaf { size, ..Leaf::empty() };
         leaf.used.set(false);
@@ -105,7 +107,8 @@ impl LeafSize {
         }
     }
 
-    /// Returns only the counts that a checkpoint's root stores, which stay known while the leaf is not in memory.
+    /// Returns only the counts that a checkpoint's directory stores for a leaf (pages and buffered changes), which stay
+    /// known while the leaf is not in memory.
     pub(crate) fn stored(self) -> LeafSize {
         LeafSize {
             pages: self.pages,
@@ -128,7 +131,8 @@ impl LeafSize {
     }
 }
 
-/// Encoded snapshot of a leaf. The locations of pages that have not been encoded yet are filled in later.
+/// Encoded point-in-time copy of an index leaf, for a checkpoint. The locations of index pages that have not been
+/// encoded yet are filled in later.
 #[derive(Debug)]
 pub(crate) struct LeafImage {
     content: Vec<u8>,
@@ -154,7 +158,7 @@ impl LeafImage {
         LeafImage { content, missing }
     }
 
-    /// Fills in the missing page locations by calling `pointer`, and returns the leaf's block and its CRC.
+    /// Fills in the missing index page locations by calling `home`, and returns the leaf's encoded block and its CRC.
     pub(crate) fn finish(mut self, home: impl Fn(&PageKey) -> PagePointer) -> (BlockBuf, u32) {
         for (page, at) in self.missing {
             let home = home(&page);
@@ -167,7 +171,7 @@ impl LeafImage {
     }
 }
 
-/// Decodes the leaf read from `pointer`. Returns `None` if it is corrupt, or if its keys are not ascending within
+/// Decodes the index leaf read from `home`. Returns `None` if it is corrupt, or if its keys are not ascending within
 /// `from..to`. `end` is the exclusive upper bound for valid device block numbers.
 pub(crate) fn decode_leaf(
     block: &[u8],

@@ -56,7 +56,8 @@ pub(super) struct Loads {
     hand: Option<PageKey>,
     /// Clock hand for leaves: the last leaf that eviction examined.
     leaf_hand: Option<ChunkKey>,
-    /// Pages that `Collect` requests have loaded and finished with, oldest first. They are evicted first.
+    /// Index pages that block listings (`Collect` requests) have loaded and finished with, oldest first. They are
+    /// evicted before all others.
     scanned: VecDeque<PageKey>,
 }
 
@@ -70,7 +71,7 @@ pub(crate) enum RequestKind {
 /// Load errors and pinned pages for one kind of waiting request (reads or writes).
 #[derive(Debug, Default)]
 struct Waiters {
-    /// Failed loads, kept until all waiting requests have seen the error.
+    /// Index parts whose read from the device has failed, with the error. Kept until all waiting requests have seen it.
     failed: BTreeMap<IndexPart, DiskError>,
     /// Pages that waiting requests need, including those already loaded. They and their leaves are not evicted until
     /// the requests have been retried.
@@ -90,7 +91,8 @@ impl Loads {
 #[derive(Debug)]
 pub(crate) struct PendingRecords {
     records: Vec<Record>,
-    /// Index pages that the records need, computed lazily on the first eviction.
+    /// Index pages that must stay in memory until the batch's records are applied. Computed lazily, when eviction first
+    /// needs to know.
     needs: OnceCell<BTreeSet<PageKey>>,
 }
 
@@ -115,7 +117,8 @@ impl PendingRecords {
 }
 
 impl Index {
-    /// See [`Context::load`](crate::store::context::Context::load).
+    /// Starts reading the index pages and leaves in `unknown` from the device. Returns `true` if there was nothing to
+    /// load. See [`Context::load`](crate::store::context::Context::load).
     pub(crate) fn load(
         &mut self,
         unknown: impl IntoIterator<Item = MissingPart>,
@@ -325,7 +328,8 @@ impl Index {
         }
     }
 
-    /// Releases the pins of waiting requests before they are retried. Each then pins again what it still needs.
+    /// Releases the index pages that waiting requests of kind `purpose` have pinned in memory, before these requests
+    /// are retried. Each then pins again what it still needs.
     pub(crate) fn unpin(&mut self, purpose: RequestKind) {
         self.loads.waiting(purpose).pinned.clear();
     }
@@ -379,7 +383,8 @@ impl Index {
         self.loads.scanned.push_back(key);
     }
 
-    /// Evicts page `key`, which a listing has finished with, and the leaf before its own, which the listing has left.
+    /// Evicts index page `key`, which a sequential scan of the index has finished with. Also evicts the leaf before the
+    /// one that lists this page, since the scan has moved past it.
     fn evict_scanned(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
         if self.cache.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
             counters.index_evictions += u64::from(self.evict(key));

@@ -60,7 +60,8 @@ pub(crate) struct Replica {
     pub(crate) blocks: u64,
     /// Highest version ever written to the replica.
     pub(crate) newest: Version,
-    /// Highest layer ever written in the replica.
+    /// Highest layer number ever written in the replica. A layer holds what was written to the volume between two
+    /// snapshots.
     pub(crate) top: Layer,
 }
 
@@ -80,7 +81,7 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    /// Creates empty effects with capacity for overwriting `blocks` blocks.
+    /// Creates an empty record of used and freed device blocks, with capacity for overwriting `blocks` blocks.
     pub(crate) fn with_capacity(blocks: usize) -> Effects {
         Effects {
             used: super::InlineVec::with_capacity(blocks),
@@ -105,7 +106,7 @@ pub(crate) struct Index {
     tables: tables::Tables,
     /// Number of replicas dropped since the device was opened.
     drops: u64,
-    /// Data block counts per group and view. Views whose counts are all zero have no entry.
+    /// Data block counts per group and view (snapshot or writable head). Views whose counts are all zero have no entry.
     layers: BTreeMap<(GroupId, Layer), Counts>,
     /// Groups whose replicas have been dropped but whose space is not yet reclaimed.
     pending_deletes: BTreeSet<GroupId>,
@@ -117,26 +118,29 @@ pub(crate) struct Index {
     leaves: BTreeMap<ChunkKey, Leaf>,
     /// Chunks of all index leaves that are in memory.
     chunks: BTreeMap<ChunkKey, Chunk>,
-    /// List of recently changed block ranges.
+    /// Bounded list of the most recently changed block ranges, so that replicas can be compared without scanning the
+    /// index.
     recent: RecentChanges,
     /// Keys of the index leaves that are in memory.
     loaded: BTreeSet<ChunkKey>,
     /// Accounting of the index pages that are in memory.
     cache: Cache,
-    /// Chunks whose change buffers are nearly full and should be merged.
+    /// Chunks whose buffer of small writes is nearly full and should be merged into their index pages.
     nearly_full: BTreeSet<ChunkKey>,
-    /// Number of buffered changes at which a chunk is added to `nearly_full`.
+    /// Number of buffered small-write entries at which a chunk is added to `nearly_full`, and so becomes due for
+    /// merging into its index pages.
     nearly_full_threshold: usize,
     /// Index leaves that have changed, or contain a page that has changed, since the last checkpoint started.
     dirty_leaves: BTreeSet<ChunkKey>,
     /// Counter incremented whenever a checkpoint starts. Changed pages and leaves are stamped with it. Unrelated to a
     /// group's epoch.
     epoch: u64,
-    /// Latest value of `epoch` whose changes are all in a durable checkpoint.
+    /// Highest value of the checkpoint counter `epoch` for which all index changes stamped with it are in a durable
+    /// checkpoint.
     stored: u64,
     /// Pages and leaves that the checkpoint in progress has yet to encode.
     frozen: FrozenIndex,
-    /// Sum of the sizes of all index leaves.
+    /// Totals of the size statistics (such as pages, buffered changes and memory) of all index leaves.
     totals: LeafSize,
     /// Memory used by the chunks of dirty leaves, in bytes.
     dirty_chunk_memory: usize,
@@ -160,7 +164,8 @@ pub(crate) struct IndexParts {
     pub(crate) leaves_dirty: usize,
     pub(crate) pages_resident: usize,
     pub(crate) pages_dirty: usize,
-    /// Number of device blocks that the dirty pages used to occupy, plus one for each new page.
+    /// Number of device blocks that the dirty index pages occupied before they were changed, plus one for each new
+    /// page. Several compressed pages may share a block.
     pub(crate) blocks_dirty: usize,
     /// Total number of index pages, including those not in memory.
     pub(crate) pages: usize,
@@ -173,7 +178,8 @@ pub(crate) struct HoleEffect {
     pub(crate) data: u32,
     /// Number of index pages that the hole changes and that still need per-block entries afterwards.
     pub(crate) pages: u32,
-    /// Number of the changed `pages` that were previously a uniform hole and took no device block.
+    /// Number of the changed index pages (`pages`) that now need a device block for the first time, because all their
+    /// entries used to be the same absent or zero value.
     pub(crate) new_pages: u32,
 }
 
@@ -281,8 +287,8 @@ impl Index {
         }
     }
 
-    /// Restores one entry of a checkpoint's root into the index. Returns `false` if the entry is invalid there, for
-    /// example a duplicate.
+    /// Restores one entry of a checkpoint's root (its top-level directory) into the index. Returns `false` if the entry
+    /// is invalid there, for example a duplicate.
     pub(crate) fn restore(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
@@ -316,7 +322,8 @@ impl Index {
         self.replicas.contains_key(&group)
     }
 
-    /// Returns the data block counts per group and view. Views whose counts are all zero are omitted.
+    /// Returns the data block counts per group and view (snapshot or writable head). Views whose counts are all zero
+    /// are omitted.
     pub(crate) fn layers(&self) -> &BTreeMap<(GroupId, Layer), Counts> {
         &self.layers
     }
@@ -393,7 +400,7 @@ impl Index {
         page.epoch <= self.stored
     }
 
-    /// Adds a leaf listed in a checkpoint's root, with the key range that starts at `from`.
+    /// Adds an index leaf that a checkpoint's directory lists, with the key range that starts at `from`.
     pub(crate) fn list_leaf(&mut self, from: ChunkKey, leaf: Leaf) {
         if leaf.state == LeafState::Loaded {
             self.loaded.insert(from);
@@ -431,8 +438,8 @@ impl Index {
         self.cache.dirty_memory + self.dirty_chunk_memory
     }
 
-    /// Returns the number of page blocks and leaves changed since the last durable checkpoint. Replay may have to read
-    /// this many blocks.
+    /// Returns the number of device blocks of index pages and leaves that have changed since the last durable
+    /// checkpoint. Log replay after a crash may have to read that number of blocks.
     pub(crate) fn unstored_blocks(&self) -> usize {
         self.frozen.changed + self.cache.dirty_blocks + self.dirty_leaves.len()
     }
@@ -535,8 +542,8 @@ impl Index {
         leaf.into_iter().chain(pages)
     }
 
-    /// Returns the pages and leaves needed to apply `record`, or `None` if it needs only the pages of its own block
-    /// range.
+    /// Returns the index pages and leaves that must be in memory to apply `record`, or `None` if it needs only the
+    /// pages of its own block range.
     fn needs_of(&self, record: &Record) -> Option<RequiredParts> {
         let (at, takes_back) = match record {
             Record::Reclaim { key, pages } => return Some(self.needs_to_reclaim(*key, pages.clone())),
@@ -598,8 +605,9 @@ impl Index {
         chunks.take_while(move |(key, _)| key.group == from.group)
     }
 
-    /// Computes what a hole with `version` would replace in `range` under the rule `apply`. Returns `None` if it
-    /// replaces nothing. All index pages of the range must be in memory.
+    /// Computes the effect on space of zeroing or discarding `range` of chunk `key` with `version`, where `apply`
+    /// decides which existing blocks are replaced. Returns `None` if none is. All index pages of the range must be in
+    /// memory.
     pub(crate) fn hole_effect(
         &self,
         key: ChunkKey,
@@ -648,7 +656,8 @@ impl Index {
         lower(&chunk.floor.entry()) || chunk.pages.keys().any(in_page)
     }
 
-    /// Whether each replica's block count equals the sum over its views, and no view counts exist without a replica.
+    /// Whether each replica's block count equals the sum of the counts of its views (snapshots and writable head), and
+    /// no such counts exist without a replica.
     pub(crate) fn counts_are_consistent(&self) -> bool {
         let mut left: BTreeMap<GroupId, u64> = BTreeMap::new();
         left.extend(self.replicas.iter().map(|(group, replica)| (*group, replica.blocks)));

@@ -9,7 +9,8 @@ use crate::store::index::Index;
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     by_subject: BTreeMap<NoteSubject, Note>,
-    /// Maximum number of bytes that the notes take in a checkpoint's root. Cached because every write needs it.
+    /// Maximum number of bytes that the notes (opaque metadata blobs) take in a checkpoint. Cached because the
+    /// free-space check of every write needs it.
     root_bytes: usize,
 }
 
@@ -44,7 +45,8 @@ impl Index {
         &self.notes
     }
 
-    /// Whether `note` would be stored: `subject` exists on this device, and has neither an identical nor a newer note.
+    /// Whether the metadata blob `note` would be stored: its `subject` (such as a volume or group) exists on this
+    /// device, and has neither an identical nor a newer note.
     pub(crate) fn accepts_note(&self, subject: NoteSubject, note: &Note) -> bool {
         let is_here = match subject {
             NoteSubject::Cluster | NoteSubject::Revoked(_) | NoteSubject::Server => true,
@@ -58,7 +60,8 @@ impl Index {
                 .is_none_or(|held| note != held && !note.is_older_than(held))
     }
 
-    /// Stores `note` for `subject` if `accepts_note` allows it. Returns whether it was stored.
+    /// Stores the metadata blob `note` if its `subject` exists on this device and has neither an identical nor a newer
+    /// one. Returns whether it was stored.
     pub(super) fn put_note(&mut self, subject: NoteSubject, note: &Note) -> bool {
         let is_taken = self.accepts_note(subject, note);
         if is_taken {

@@ -4,7 +4,8 @@ use crate::store::index::chunk::Page;
 use crate::store::index::resident::allocated;
 use crate::store::limits::PAGES_PER_CHUNK;
 
-/// Sparse array of a chunk's index pages, ordered by page number. Missing pages default to the chunk's `floor`.
+/// Sparse array of a chunk's index pages, ordered by page number. Missing pages take the chunk's default absent or zero
+/// state, `Chunk::floor`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PageTable {
     mask: u64,

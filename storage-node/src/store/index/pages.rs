@@ -16,8 +16,8 @@ use crate::store::limits::PAGE_ENTRIES;
 pub(super) type Edit = (Range<usize>, Entry);
 
 impl Index {
-    /// Copies the in-memory page `from` to the page `to` of another layer. If `from` is `None`, all blocks of the copy
-    /// are absent.
+    /// Copies the in-memory index page `from` to `to`, the page for the same blocks in another layer (another interval
+    /// of the snapshot history). If `from` is `None`, all blocks of the copy are absent.
     pub(super) fn copy_page(&mut self, from: Option<PageKey>, to: PageKey, effects: &mut Effects) {
         let entries = match self.entries_of(from).expect("the page is in memory") {
             Entries::Uniform(hole) => return self.edit_page(to, &[(0..PAGE_ENTRIES as usize, hole)], effects),
@@ -33,7 +33,8 @@ impl Index {
         });
     }
 
-    /// Applies `edits` to page `key`. The page must be in memory, unless the edit replaces all of it with one hole.
+    /// Applies `edits` to index page `key`. The page must be in memory, unless the edit sets all its blocks to one
+    /// absent or zero value.
     pub(super) fn edit_page(&mut self, key: PageKey, edits: &[Edit], effects: &mut Effects) {
         let Some((first_slots, first)) = edits.first() else {
             return;
@@ -56,7 +57,8 @@ impl Index {
         });
     }
 
-    /// Removes page `key` from its layer. If the page is not in memory, its data blocks may leak as orphans.
+    /// Removes index page `key` from the index. If the page is not in memory, its data blocks are unknown and may stay
+    /// allocated with nothing referring to them.
     pub(super) fn drop_page(&mut self, key: PageKey, effects: &mut Effects) {
         self.has_orphans |= self.entries_of(Some(key)).is_none();
         self.change(key.chunk, effects, |chunk, pages| {
@@ -65,7 +67,7 @@ impl Index {
         });
     }
 
-    /// Marks the pages `keys` as lost: they stay in their layers, but the state of their blocks is unknown.
+    /// Marks the index pages `keys` as lost: they stay in the index, but the state of their blocks is unknown.
     pub(super) fn mark_pages_lost(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
         for key in keys {
             self.change(key.chunk, effects, |chunk, pages| {

@@ -46,7 +46,8 @@ impl Index {
         }
     }
 
-    /// Returns the pages and leaves needed to apply a reclaim record for `pages` of chunk `key`.
+    /// Returns the index pages and leaves that must be in memory to free the pages `pages` of a dropped replica's chunk
+    /// `key`, in all its snapshots.
     pub(crate) fn needs_to_reclaim(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> RequiredParts {
         let mut needs = RequiredParts::default();
         needs.add_leaves(self, key.all_layers());
@@ -58,8 +59,8 @@ impl Index {
         needs
     }
 
-    /// Removes `pages` of a dropped replica's chunk in all layers, and frees their data. A block shared by several
-    /// layers is freed once.
+    /// Removes the index pages `pages` of a dropped replica's chunk, in all its snapshots, and frees their data. A
+    /// block shared by several snapshots is freed once.
     pub(crate) fn reclaim(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
         let mut freed = Vec::new();
         for key in self.needs_to_reclaim(key, pages).for_freeing {
@@ -89,8 +90,9 @@ impl Index {
         })
     }
 
-    /// Finishes reclaiming the dropped replica of `group`. Any remains are in lost leaves, or in a leaf that was
-    /// unreadable during the scan. They are removed so that they cannot reappear in the group's next replica.
+    /// Finishes reclaiming the space of the dropped replica of `group`. Any remaining chunks are in index leaves that
+    /// are lost, or that were unreadable while the space was being reclaimed. They are removed so that they cannot
+    /// reappear in the group's next replica.
     pub(crate) fn finish_reclaim(&mut self, group: GroupId, effects: &mut Effects) {
         self.pending_deletes.remove(&group);
         let keys: Vec<ChunkKey> = self.chunks_of(group).map(|(key, _)| key.in_layer(Layer(0))).collect();
@@ -100,8 +102,9 @@ impl Index {
         self.reset_lost_leaves(group);
     }
 
-    /// Replaces the parts of lost leaves that overlap `group` with empty leaves, so that its key range can be written
-    /// again. The rest of such a leaf is included if no other replica has keys there.
+    /// Replaces the parts of lost index leaves that overlap the keys of `group` with empty leaves, so that a new
+    /// replica of the group can be written. The rest of such a leaf's key range is reset too if no other replica has
+    /// keys there.
     fn reset_lost_leaves(&mut self, group: GroupId) {
         let start = group_start(group);
         let end = group_end(group);

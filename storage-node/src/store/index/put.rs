@@ -26,13 +26,13 @@ use crate::store::index::visible::Entries;
 use crate::store::index::{Effects, HoleEffect, Index, pages_of};
 use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
 
-/// New content for a range of blocks in a view. Version zero reverts a block, so that the view inherits it from its
-/// parent again.
+/// New content for a range of blocks in a view (a snapshot or the writable head). Version zero reverts a block, so that
+/// the view inherits it from its parent snapshot again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Put<'a> {
-    /// One index entry per block, applied unconditionally.
+    /// One index entry per block, applied regardless of the existing versions.
     Entries(&'a [Entry]),
-    /// A hole, applied to each block whose version in this view the `ApplyMode` rule allows it to replace.
+    /// An absent or zero state, applied to each block whose current version the `ApplyMode` rule allows it to replace.
     Hole(UniformHole, ApplyMode),
 }
 
@@ -44,10 +44,11 @@ struct Replacement {
     new: Entry,
 }
 
-/// The part of a `Put` that falls within one index page (256 blocks).
+/// The part of a block change (`Put`) that falls within one index page (256 blocks).
 struct PagePut<'a> {
     table: &'a ViewTable,
-    /// Key of the affected page, in the layer whose number identifies the view.
+    /// Key of the affected index page. Its layer number is the id of the view (snapshot or writable head) being
+    /// written.
     at: PageKey,
     slots: Range<usize>,
     put: Put<'a>,
@@ -79,8 +80,8 @@ impl<'a> PagePut<'a> {
         self.at.chunk.layer
     }
 
-    /// Computes which entries this put changes in the view's page. Returns `None` if a page needed to decide that is
-    /// lost.
+    /// Computes which entries of the index page this change replaces, as seen by the view being written. Returns `None`
+    /// if an index page needed to decide that is lost.
     fn replaced(&self, index: &Index, stack: &Stack) -> Option<InlineVec<Replacement>> {
         let table = self.table;
         let view = self.view();
@@ -110,7 +111,8 @@ impl<'a> PagePut<'a> {
 }
 
 impl Index {
-    /// Writes `put` to the blocks `at` of a view, and propagates it to the descendant views that inherit them.
+    /// Writes `put` to the blocks `at` of a view (snapshot or writable head), and propagates it to the later views that
+    /// inherit these blocks.
     pub(super) fn put(&mut self, at: &Target, put: Put<'_>, effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for put in PagePut::all(&table, *at, put) {
@@ -131,8 +133,8 @@ impl Index {
         }
     }
 
-    /// Fast path for writing data into a page of the head view that is already dirty. Returns `false`, without changing
-    /// anything, for any other put.
+    /// Fast path for writing data into an index page of the volume's writable head that is already dirty. Returns
+    /// `false`, without changing anything, for any other change.
     fn put_in_place(&mut self, put: &PagePut<'_>, effects: &mut Effects) -> bool {
         let Put::Entries(entries) = put.put else { return false };
         let is_data = !put.put.reverts() && entries.iter().all(|entry| entry.data_place().is_some());
@@ -158,8 +160,9 @@ impl Index {
         true
     }
 
-    /// Removes deleted views' pages for the same blocks as `at`, before these blocks change (rule V5). Returns the
-    /// remaining pages, or `None` if one of their leaves is lost.
+    /// Removes the index pages that deleted snapshots still have for the same blocks as `at`, before these blocks
+    /// change. Otherwise the background cleanup could free a block twice (rule V5). Returns the pages of all views for
+    /// these blocks, or `None` if an index leaf that lists them is lost.
     fn prepare(&mut self, table: &ViewTable, at: PageKey, takes_back: bool, effects: &mut Effects) -> Option<Stack> {
         let stack = self.stack_to_change(table, at, takes_back);
         (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
@@ -185,8 +188,9 @@ impl Index {
         }
     }
 
-    /// Updates space and block counts for the `replaced` entries. Only blocks written in this view are freed (rule V2);
-    /// replaced blocks of the parent count as hidden.
+    /// Updates used space and block counts for the `replaced` index entries. Only blocks written in the changed view
+    /// itself are freed, since inherited ones still belong to a snapshot (rule V2). Replaced blocks of the parent
+    /// snapshot are counted in `hidden`.
     fn account(&mut self, put: &PagePut<'_>, replaced: &[Replacement], effects: &mut Effects) {
         let born_above = put.table.born_above(put.view());
         let own = |entry: Entry| entry.if_above(born_above).data_place();
@@ -210,8 +214,9 @@ impl Index {
         self.count_hidden(put.at, hidden);
     }
 
-    /// Merges the buffered changes of `page` and returns its entries, before its inherited blocks are changed. Without
-    /// the merge, the entries behind these changes would differ from the parent's page and be miscounted (rule B5).
+    /// Merges the small writes buffered for index page `page` into it and returns its entries. Called before the blocks
+    /// that the page inherits from a snapshot are changed. Without the merge, the outdated entries under the buffered
+    /// writes would differ from the parent snapshot's page and be miscounted (rule B5).
     fn merged_entries(&mut self, page: PageKey, effects: &mut Effects) -> Option<Entries<'_>> {
         if self.entries_of(Some(page))?.has_changes() {
             self.merge(page.chunk, 1 << page.page, effects);
@@ -219,7 +224,8 @@ impl Index {
         self.entries_of(Some(page))
     }
 
-    /// Propagates the `replaced` entries to the page of a descendant view, where it has inherited them (rule V1).
+    /// Applies the `replaced` entries of a snapshot also to the index page of a later view, wherever that view has
+    /// inherited the old entries. A repair of a snapshot thus reaches all views that share the block (rule V1).
     fn propagate(
         &mut self,
         put: &PagePut<'_>,
@@ -242,8 +248,8 @@ impl Index {
         }
     }
 
-    /// Applies a move record in a volume with views: updates the locations of the moved blocks in every page that
-    /// shares them (rule V7).
+    /// Applies a compaction move in a volume with snapshots: updates the device locations of the moved blocks in every
+    /// index page that shares them (rule V7).
     pub(super) fn move_shared(&mut self, at: &Target, moves: &[BlockMove], effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for (page, blocks) in pages_of(at.range) {
@@ -277,8 +283,8 @@ impl Index {
         }
     }
 
-    /// Returns the number of index pages that may share the blocks written in the view of page `at`. Considers only
-    /// leaves in memory.
+    /// Returns the number of index pages that may share the blocks of page `at`: that page itself, plus the pages of
+    /// later snapshots or the writable head that inherit from it. Considers only index leaves in memory.
     pub(crate) fn sharing_pages(&self, at: PageKey) -> usize {
         let table = self.views(at.chunk.group.volume);
         1 + self
@@ -287,8 +293,8 @@ impl Index {
             .count()
     }
 
-    /// Computes the effect on space of writing `hole` to `at` in a volume with views. Returns `None` if it replaces
-    /// nothing. All required pages must be in memory.
+    /// Computes the effect on space of setting the blocks `at` to the absent or zero state `hole`, in a volume with
+    /// snapshots. Returns `None` if no block is replaced. All required index pages must be in memory.
     pub(crate) fn cost_of_hole(&self, at: &Target, hole: UniformHole, apply: ApplyMode) -> Option<HoleEffect> {
         let table = self.views(at.group.volume);
         let born_above = table.born_above(at.layer);
@@ -330,7 +336,8 @@ impl Index {
     }
 }
 
-/// Returns the edits for a page with the entries `held`: each of the `replaced` entries that the page has inherited.
+/// Returns the edits that carry the changes `replaced` over to an index page with the entries `held`. A slot is edited
+/// only if it still has the old entry, which means that it is inherited.
 fn inherited_edits(held: Entries<'_>, replaced: &[Replacement]) -> Vec<Edit> {
     let mut edits = Vec::new();
     for one in replaced {
@@ -340,14 +347,15 @@ fn inherited_edits(held: Entries<'_>, replaced: &[Replacement]) -> Vec<Edit> {
     edits
 }
 
-/// Yields `slots` as one range if `is_uniform`, and otherwise slot by slot. Writing a hole over a hole thus has no
-/// per-block cost.
+/// Yields `slots` as one range if `is_uniform`, and otherwise slot by slot. Zeroing or discarding an index page whose
+/// entries are all equal thus has no per-block cost.
 fn runs(slots: Range<usize>, is_uniform: bool) -> impl Iterator<Item = Range<usize>> {
     let step = if is_uniform { slots.len() } else { 1 };
     slots.step_by(step).map(move |slot| slot..slot + step)
 }
 
-/// Returns 1 if `entry` has data with a version above `born_above` (not inherited), and otherwise 0.
+/// Returns 1 if `entry` has data that was written after the preceding snapshot, whose last version is `born_above`, and
+/// otherwise 0.
 fn born_data(entry: Entry, born_above: Version) -> i64 {
     i64::from(entry.if_above(born_above).data_place().is_some())
 }

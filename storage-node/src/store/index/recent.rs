@@ -30,27 +30,31 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, PagePointer};
 use crate::store::limits::{DAMAGED_KNOWN_MAX, RECENT_CHUNK_CHANGES_MAX, RECENT_SEGMENT_BLOCKS_MAX, StoreLimits};
 
-/// If a group has more changes than this in a sorted segment, the segment caches the group's highest version, so that
-/// queries can skip it.
+/// Number of changes of one group in a sorted segment of the recent-changes list above which the segment caches the
+/// group's highest version, so that queries for newer versions can skip it.
 const LONG_RUN: usize = 64;
 
 /// Bounded list of the most recent block changes of all groups on the device. Answers "what changed above version V"
 /// without reading the index.
 #[derive(Debug)]
 pub(crate) struct RecentChanges {
-    /// Compact id of each replica in the list. A replica without an entry has never had a block.
+    /// Compact id under which each replica appears in the list of recent changes. A replica without an id has never had
+    /// a block.
     numbers: BTreeMap<GroupId, GroupNumber>,
     groups: Map<GroupNumber, GroupWatermarks>,
     next_number: u32,
-    /// Full segments of the list, oldest first, each sorted by group and chunk.
+    /// Full segments of the list of recent changes, oldest first, each sorted by group and chunk.
     sorted: VecDeque<Segment>,
     open: Segment,
     changes_max: usize,
-    /// Per chunk and view, a bitmask of the index pages that may contain damaged blocks of any version.
+    /// Per chunk and view (snapshot or writable head), a bitmask of the index pages that may contain damaged blocks.
+    /// Listings of changes must report these blocks whatever their version.
     damaged: BTreeMap<ChunkKey, u64>,
-    /// Device blocks of dropped segments, which the last checkpoint still references.
+    /// Device blocks that held segments since dropped from the list of recent changes. The last checkpoint still
+    /// references them, so they cannot be freed yet.
     stale: Vec<u64>,
-    /// Whether a group's stable watermark has risen since the last checkpoint started.
+    /// Whether a group's stable watermark (the version up to which all members have every write) has risen since the
+    /// last checkpoint started.
     has_new_stable: bool,
     planted: Planted,
 }
@@ -68,15 +72,17 @@ struct Segment {
     changes: Vec<Change>,
     /// Highest version of each group that has more than [`LONG_RUN`] changes in this segment, sorted by group.
     newest: Vec<(GroupNumber, Version)>,
-    /// On-disk locations of this segment's blocks, as of the most recently started checkpoint.
+    /// On-disk locations of the blocks that hold this segment of the recent-changes list, as of the most recently
+    /// started checkpoint.
     pointers: Vec<PagePointer>,
-    /// Number of leading `changes` that are stored in `pointers`.
+    /// Number of leading `changes` that a checkpoint has already put into the device blocks in `pointers`.
     stored: usize,
 }
 
 /// Iterator, in chunk order, over a group's chunks that have damage or changes above a version.
 pub(crate) struct ChangedChunks<'a> {
-    /// The group's changes in each segment, with the number already consumed.
+    /// The group's changes in each segment of the recent-changes list, with the number that the iterator has already
+    /// consumed.
     sources: Vec<(Cow<'a, [Change]>, usize)>,
     damaged: std::iter::Peekable<std::collections::btree_map::Range<'a, ChunkKey, u64>>,
     above: Version,
@@ -87,7 +93,7 @@ pub(crate) struct ChangedChunk {
     pub(crate) chunk: ChunkIndex,
     /// The chunk's changes, unordered. `None` if there are so many that reading the index pages is faster.
     pub(crate) changes: Option<Vec<Change>>,
-    /// Per view, a bitmask of the index pages that may contain damaged blocks.
+    /// Per view (snapshot or writable head), a bitmask of the chunk's index pages that may contain damaged blocks.
     pub(crate) damaged: Vec<(Layer, u64)>,
 }
 
@@ -107,7 +113,8 @@ impl RecentChanges {
         }
     }
 
-    /// Creates a list that covers no version of `group`, so that every listing of that group scans the index.
+    /// Creates a list of recent changes that claims to know no version of `group`, so that every listing of that
+    /// group's blocks scans the index.
     #[cfg(test)]
     pub(crate) fn without_coverage(limits: &StoreLimits, group: GroupId) -> RecentChanges {
         let mut recent = RecentChanges::new(limits);
@@ -163,7 +170,7 @@ impl RecentChanges {
         self.sorted.push_back(segment);
     }
 
-    /// Drops the oldest segments until there is capacity for one more.
+    /// Drops the oldest segments of the list of recent changes until it has capacity for one more segment.
     fn make_room(&mut self) {
         while self.len() - self.open.changes.len() + self.segment_changes() > self.changes_max {
             let Some(oldest) = self.sorted.pop_front() else { return };
@@ -172,12 +179,14 @@ impl RecentChanges {
         }
     }
 
-    /// Discards the `changes` of a dropped segment and raises their groups' floors. Changes above their group's stable
-    /// watermark are re-appended as far as they fit. Otherwise:
+    /// Discards the `changes` of a segment dropped from the list of recent changes, and raises each affected group's
+    /// floor: the version above which the list is complete. Changes above the group's stable watermark (the version up
+    /// to which all members have every write) are re-appended instead, as far as they fit. Otherwise:
     ///
     /// 1. A guest stops writing. Its last writes stay above the watermark, since no later write reports a higher one.
     /// 2. Other guests fill the list, and the group's floor rises above the watermark.
-    /// 3. Every later attach of the idle volume scans its entire index.
+    /// 3. Every later attach of the idle volume asks for the changes above the watermark, and so scans its entire
+    ///    index.
     ///
     /// Groups with the fewest such changes are re-appended first. An eighth of the segment is kept free for new
     /// changes.
@@ -214,8 +223,8 @@ impl RecentChanges {
         }
     }
 
-    /// Forgets the dropped replica of `group`. Its changes stay until their segments are dropped, under a `GroupNumber`
-    /// that is never reused.
+    /// Forgets the dropped replica of `group`. Its entries stay in the list of recent changes until they age out, under
+    /// a `GroupNumber` that is never reused.
     fn remove_group(&mut self, group: GroupId) {
         if let Some(number) = self.numbers.remove(&group) {
             self.groups.remove(&number);
@@ -223,8 +232,8 @@ impl RecentChanges {
         }
     }
 
-    /// Reassigns the damage records of `group` after views were deleted: each layer's damage now belongs to the view
-    /// `view_of(layer)`, if any.
+    /// Reassigns the records of damaged index pages of `group` after snapshots were deleted. Damage recorded under
+    /// `layer` moves to `view_of(layer)`, the view that has taken over these blocks, or is dropped if there is none.
     pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
         let all = self.damaged.range(keys_of(group, ChunkIndex(0)..=ChunkIndex(u32::MAX)));
         for (key, pages) in all.map(|(key, pages)| (*key, *pages)).collect::<Vec<_>>() {
@@ -246,7 +255,8 @@ impl RecentChanges {
         }
     }
 
-    /// Whether any group's stable watermark has risen since the last checkpoint started.
+    /// Whether any group's stable watermark (the version up to which all members have every write) has risen since the
+    /// last checkpoint started.
     pub(crate) fn has_new_stable(&self) -> bool {
         self.has_new_stable
     }
@@ -260,7 +270,8 @@ impl RecentChanges {
         stables.filter(|(_, stable)| *stable != Version::ZERO)
     }
 
-    /// Whether the list covers all blocks of `group` with a version above `above`.
+    /// Whether the list of recent changes includes all blocks of `group` with a version higher than `above`, so that
+    /// they can be listed without scanning the index.
     pub(crate) fn covers(&self, group: GroupId, above: Version) -> bool {
         self.floor(group) <= above && self.floor(group) != Version::MAX
     }

@@ -12,8 +12,8 @@ use crate::store::index::stack::{RequiredParts, Stack, StackNumber};
 use crate::store::index::{Effects, Index};
 
 impl Stack {
-    /// Returns the pages that a removal compares: those of deleted views, and those of the views that inherit their
-    /// blocks.
+    /// Returns the index pages that must be compared to find the blocks that a snapshot deletion frees: the pages of
+    /// the deleted snapshots, and those of the views that take over their blocks.
     pub(super) fn compared(&self, table: &ViewTable) -> impl Iterator<Item = PageKey> {
         let heirs = self
             .dead
@@ -24,7 +24,8 @@ impl Stack {
 }
 
 impl Index {
-    /// Whether deleted views may still have index pages for the same blocks as page `at`.
+    /// Whether deleted snapshots may still have index pages for the same blocks as page `at`, because the background
+    /// cleanup has not reached them yet.
     pub(super) fn awaits_removal(&self, at: PageKey) -> bool {
         self.tables
             .removals
@@ -32,7 +33,8 @@ impl Index {
             .is_some_and(|removal| removal.next <= StackNumber::of(at))
     }
 
-    /// Returns a key for each page number in `pages` that at least one layer of chunk `key` has.
+    /// Returns a page key for each page number in `pages` for which chunk `key` has an index page in at least one
+    /// layer, that is, anywhere in its snapshot history.
     pub(crate) fn stacks_in(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = PageKey> + use<> {
         let mask = self.layers_of(key).fold(0, |mask, (_, chunk)| mask | chunk.mask());
         pages
@@ -40,12 +42,13 @@ impl Index {
             .map(move |page| key.page(page))
     }
 
-    /// Removes the dead pages (those of deleted views) from `stack`. If one of its leaves is lost, marks all its pages
-    /// as lost and returns `false`.
+    /// Removes the index pages of deleted snapshots from `stack`, the pages that all snapshots have for the same 256
+    /// blocks, and frees the data that only they referenced. If an index leaf that lists these pages is lost, marks
+    /// them all as lost and returns `false`.
     ///
-    /// No page of a stack changes while the stack has dead pages. A block that a dead page inherited is therefore still
-    /// referenced by the page in which it was written. Only blocks written in the dead page's own view, or deleted
-    /// branch of views, can become free.
+    /// No page of a stack changes while the stack still has pages of deleted snapshots. A block that such a page
+    /// inherited is therefore still referenced by the page in which it was written. Only blocks written in the view
+    /// that the removed page now belongs to, or in its deleted branch of snapshots, can become free.
     pub(super) fn remove(&mut self, table: &ViewTable, stack: &Stack, effects: &mut Effects) -> bool {
         if !self.are_leaves_loaded(stack.searched.clone()) {
             self.mark_pages_lost(
@@ -84,7 +87,9 @@ impl Index {
         true
     }
 
-    /// Returns each view in `stack` whose hidden blocks are being recounted, with its own page and its parent's page.
+    /// Returns each view whose count of overwritten parent blocks is being recomputed after a snapshot deletion, with
+    /// its own index page and its parent's. Only views for which `stack` (the pages of all views for the same 256
+    /// blocks) has both pages are included.
     fn recounted(&self, table: &ViewTable, stack: &Stack) -> Vec<(Layer, [PageKey; 2])> {
         let views = stack
             .live
@@ -95,7 +100,8 @@ impl Index {
             .collect()
     }
 
-    /// Returns the pages and leaves needed to apply a remove record for `pages` of chunk `key`.
+    /// Returns the index pages and leaves that must be in memory to remove the pages of deleted snapshots with the page
+    /// numbers `pages` from chunk `key`.
     pub(crate) fn needs_to_remove(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> RequiredParts {
         let table = self.views(key.group.volume);
         let mut needs = RequiredParts::default();
@@ -112,7 +118,9 @@ impl Index {
         needs
     }
 
-    /// Applies a remove record: removes deleted views' pages among `pages` of chunk `key`, and recounts hidden blocks.
+    /// Applies a `Remove` log record: removes the index pages of deleted snapshots with the page numbers `pages` from
+    /// chunk `key`. Also recounts, for the views affected by the deletion, how many of their parent's blocks they have
+    /// overwritten in these pages.
     pub(super) fn remove_stacks(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
         if !self.tables.removals.contains_key(&key.group) {
             return;
@@ -144,7 +152,8 @@ impl Index {
         }
     }
 
-    /// Applies a `Removed` record, which ends the removal of deleted views from the replica of `group`.
+    /// Applies a `Removed` log record, which ends the background removal of deleted snapshots' index pages from the
+    /// replica of `group`.
     pub(super) fn end_removal(&mut self, group: GroupId) {
         self.tables.removals.remove(&group);
         for (view, old) in self.take_counts(group) {

@@ -7,13 +7,14 @@ use crate::store::format::page::{PackedPage, PageBlock, PlainPage, decode_plain}
 use crate::store::index::chunk::{PageKey, PagePointer};
 use crate::store::limits::PAGE_ENTRIES;
 
-/// An index page in memory. It does not include the changes in its chunk's buffer.
+/// An index page in memory. It does not reflect small writes that are still buffered in its chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct ResidentPage {
     form: PageForm,
     /// On-disk location of the page's current content, or `None` if it is dirty.
     pub(crate) pointer: Option<PagePointer>,
-    /// Value of `Index::epoch` at the page's last change, or zero if it is unchanged since it was read.
+    /// Value of the checkpoint counter `Index::epoch` at the page's last change, or zero if it is unchanged since it
+    /// was read.
     pub(crate) epoch: u64,
     /// Recently-used bit: whether the page was accessed since eviction last examined it.
     pub(crate) used: Cell<bool>,
@@ -21,9 +22,9 @@ pub(crate) struct ResidentPage {
 
 #[derive(Clone, Debug)]
 enum PageForm {
-    /// Unpacked for a recent modification, and not repacked yet.
+    /// Decompressed for a recent modification, and not recompressed yet.
     Unpacked(Box<PlainPage>),
-    /// Unpacked, because the packed form would not fit into a block.
+    /// Uncompressed, because the compressed form would not fit into a device block.
     Plain(Box<PlainPage>),
     Packed(PackedPage),
 }
@@ -35,7 +36,7 @@ const OWN_MEMORY: usize = allocated(size_of::<ResidentPage>()) + 2 * size_of::<P
 pub(crate) const PAGE_MEMORY: usize = OWN_MEMORY + size_of::<PlainPage>();
 
 impl ResidentPage {
-    /// Creates a page that has no on-disk copy, with all entries set to the hole `uniform`.
+    /// Creates an index page that has no on-disk copy, with all entries set to the absent or zero state `uniform`.
     pub(crate) fn new(uniform: UniformHole) -> ResidentPage {
         let entries = Box::new([uniform.entry(); PAGE_ENTRIES as usize]);
         ResidentPage::of(PageForm::Plain(entries), None)
@@ -50,7 +51,7 @@ impl ResidentPage {
         }
     }
 
-    /// Decodes page number `page` from the `block` read at `pointer`. Returns `None` if the block is corrupt.
+    /// Decodes index page number `page` from the `block` read at `home`. Returns `None` if the block is corrupt.
     pub(crate) fn decode(block: &[u8], home: PagePointer, page: u8, end: u64) -> Option<ResidentPage> {
         ResidentPage::in_block(&PageBlock::decode(block, home.crc)?, home, page, end)
     }
@@ -131,7 +132,8 @@ pub(super) const fn allocated(bytes: usize) -> usize {
     bytes.next_multiple_of(if bytes <= 64 { 16 } else { bytes.next_power_of_two() / 8 })
 }
 
-/// Returns the hole that all of `entries` share, or `None` if they differ or are not holes.
+/// Returns the absent or zero state, with its version, that all of `entries` share. `None` if they differ, or have data
+/// or damage.
 pub(super) fn uniform(entries: &PlainPage) -> Option<UniformHole> {
     UniformHole::of(&entries[0]).filter(|_| entries.iter().all(|entry| *entry == entries[0]))
 }

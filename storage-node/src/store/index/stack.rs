@@ -23,14 +23,15 @@ use crate::store::limits::PAGES_PER_CHUNK;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct StackNumber(pub(crate) u64);
 
-/// The index pages that a replica's layers have for the same 256 blocks, highest layer first. Includes only pages whose
-/// leaves are in memory.
+/// The index pages that a replica has for the same 256 blocks in its different layers (intervals between snapshots),
+/// highest layer first. Includes only pages whose index leaves are in memory.
 #[derive(Debug)]
 pub(crate) struct Stack {
-    /// Each view that has its own page for these blocks, with that page.
+    /// Each view (snapshot or writable head) that has its own index page for these 256 blocks, with that page.
     pub(super) live: SmallVec<[(Layer, PageKey); 2]>,
     pub(super) dead: Vec<PageKey>,
-    /// Key range of the layers searched. The stack is complete only if the leaves of this range are in memory.
+    /// Range of index keys that was searched for these pages. The result is complete only if the index leaves of this
+    /// range are in memory.
     pub(super) searched: RangeInclusive<ChunkKey>,
 }
 
@@ -40,8 +41,8 @@ pub(crate) struct RequiredParts {
     pub(crate) leaves: SmallVec<[ChunkKey; 2]>,
     /// Pages without which the operation cannot proceed.
     pub(crate) pages: SmallVec<[PageKey; 2]>,
-    /// Pages needed only to determine which blocks to free. If one is lost, the operation proceeds and leaks its
-    /// blocks.
+    /// Index pages needed only to determine which data blocks to free. If one is lost, the operation proceeds, and that
+    /// page's data blocks stay allocated.
     pub(crate) for_freeing: Vec<PageKey>,
 }
 
@@ -54,7 +55,8 @@ impl StackNumber {
         StackNumber(StackNumber::of(at).0 + 1)
     }
 
-    /// Returns the layer 0 page key for this position in `group`, or `None` if it is past the last possible chunk.
+    /// Returns the key of the index page at this position in `group`, with layer 0, or `None` if the position is past
+    /// the last possible chunk.
     pub(crate) fn key(self, group: GroupId) -> Option<PageKey> {
         let chunk = ChunkIndex(u32::try_from(self.0 / u64::from(PAGES_PER_CHUNK)).ok()?);
         Some(ChunkKey::lowest(group, chunk).page((self.0 % u64::from(PAGES_PER_CHUNK)) as u8))
@@ -62,7 +64,8 @@ impl StackNumber {
 }
 
 impl Stack {
-    /// Returns the page that `view` owns in this stack, as opposed to one that it inherits.
+    /// Returns the index page that `view` (a snapshot or the writable head) has of its own for these 256 blocks, or
+    /// `None` if it only inherits one.
     pub(super) fn own(&self, view: Layer) -> Option<PageKey> {
         self.live
             .iter()
@@ -70,7 +73,8 @@ impl Stack {
             .map(|(_, page)| *page)
     }
 
-    /// Returns the page that `view` reads: its own or its nearest ancestor's. `None` means that all blocks are absent.
+    /// Returns the index page from which `view` (a snapshot or the writable head) reads these 256 blocks: its own, or
+    /// that of its nearest ancestor snapshot that has one. `None` means that all blocks are absent.
     pub(super) fn read_by(&self, table: &ViewTable, view: Layer) -> Option<PageKey> {
         self.live
             .iter()
@@ -78,7 +82,8 @@ impl Stack {
             .map(|(_, page)| *page)
     }
 
-    /// Returns each descendant of `view` that has its own page in this stack, with that page.
+    /// Returns each view that descends from the snapshot `view` and has its own index page for these 256 blocks, with
+    /// that page.
     pub(super) fn descendants(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
         self.live
             .iter()
@@ -114,13 +119,15 @@ impl Index {
         self.leaves_over(keys).all(|(_, leaf)| leaf.state == LeafState::Loaded)
     }
 
-    /// Returns the in-memory layers of the chunk of `key`, lowest first.
+    /// Returns the in-memory indexes of the chunk of `key`, one for each layer (interval between snapshots) that has
+    /// one, oldest first.
     pub(crate) fn layers_of(&self, key: ChunkKey) -> impl DoubleEndedIterator<Item = (&ChunkKey, &Chunk)> {
         self.chunks.range(key.all_layers())
     }
 
-    /// Finds the first chunk, from that of `from` up to `last`, that exists in any layer. Also returns the leaves
-    /// searched, including those that list its layers. The result is valid only if these leaves are in memory.
+    /// Finds the first chunk, from that of `from` up to `last`, that has index pages in any snapshot or the writable
+    /// head. Also returns the index leaves searched, including all that list this chunk. The result is valid only if
+    /// these leaves are in memory.
     pub(crate) fn next_chunk(&self, from: ChunkKey, last: ChunkIndex) -> (Option<ChunkKey>, RequiredParts) {
         let first = from.in_layer(Layer(0));
         let found = self.chunks_from(first).next().map(|(key, _)| key.in_layer(Layer(0)));
@@ -140,7 +147,9 @@ impl Index {
         (found, needs)
     }
 
-    /// Collects the pages of all layers for the same blocks as `at`, separated into live and dead ones.
+    /// Collects the index pages that all layers (intervals between snapshots) have for the same blocks as `at`.
+    /// Separates them into live pages, which an existing view owns, and dead ones, which are left over from deleted
+    /// snapshots.
     pub(super) fn stack(&self, table: &ViewTable, at: PageKey) -> Stack {
         let mut stack = Stack {
             live: SmallVec::new(),
@@ -157,17 +166,19 @@ impl Index {
         stack
     }
 
-    /// Whether `at` is in the head view and no deleted view has a page for the same blocks. If so, a page in this layer
-    /// is the head's own and no other view reads it, so most reads and writes need no search through layers.
+    /// Whether page `at` belongs to the volume's writable head, and no deleted snapshot still has a page for the same
+    /// blocks. If so, an index page found under this key is the head's own and no snapshot reads it, so most reads and
+    /// writes need not search the pages of snapshots.
     pub(super) fn is_plain_head(&self, table: &ViewTable, at: PageKey) -> bool {
         at.chunk.layer == table.head() && !self.awaits_removal(at)
     }
 
-    /// Returns the chunk that has the head view's own page `at`, if that is found [without a
-    /// search](Self::is_plain_head). A lost page is left to the search, because it may belong to a deleted view.
+    /// Returns the chunk that has the writable head's own index page `at`, if that is found [without searching the
+    /// snapshots' pages](Self::is_plain_head). A lost page is left to the search, because it may belong to a deleted
+    /// snapshot.
     ///
     /// No change in a batch removes the page from this chunk, so neither planning nor applying a record needs other
-    /// leaves.
+    /// index leaves.
     fn head_chunk(&self, table: &ViewTable, at: PageKey) -> Option<&Chunk> {
         let chunk = self.is_plain_head(table, at).then(|| self.chunks.get(&at.chunk))??;
         let is_own = chunk.has(at.page) && !matches!(chunk.pages.get(&at.page), Some(Page::Lost));
@@ -175,8 +186,8 @@ impl Index {
         is_own.then_some(chunk)
     }
 
-    /// Returns the head view's own page, if it covers all of `at` and is in memory. Marks it as recently used, which
-    /// also keeps its leaf.
+    /// Returns the index page of the volume's writable head, if the head has its own page that covers all of `at` and
+    /// is in memory. Marks the page as recently used, which also keeps its leaf from being evicted.
     pub(crate) fn resident_head_page(&self, table: &ViewTable, at: &Target) -> Option<Entries<'_>> {
         let key = at.only_page()?;
         let entries = Entries::of(self.head_chunk(table, key)?, key.page)?;
@@ -187,8 +198,9 @@ impl Index {
         Some(entries)
     }
 
-    /// Returns the part of the stack (all layers' pages for the blocks of `at`) that a change to the view of `at` must
-    /// examine.
+    /// Returns those index pages, out of all that snapshots and the writable head have for the blocks of `at`, that a
+    /// change to page `at` must examine. `takes_back` says that the change reverts blocks to the content inherited from
+    /// the parent snapshot.
     pub(super) fn stack_to_change(&self, table: &ViewTable, at: PageKey, takes_back: bool) -> Stack {
         if takes_back || self.awaits_removal(at) {
             return self.stack(table, at);
@@ -218,8 +230,8 @@ impl Index {
         stack
     }
 
-    /// Returns the pages and leaves needed to change the blocks `at`. With `reverts`, the change reverts blocks to
-    /// inherited, and also needs the parent's pages.
+    /// Returns the index pages and leaves that must be in memory to change the blocks `at`. With `takes_back`, the
+    /// change reverts blocks to the content inherited from the parent snapshot, and so also needs the parent's pages.
     ///
     /// Other changes in the same batch cannot add to these needs: they only create and move pages that are in memory.
     pub(crate) fn needs_to_change(&self, at: &Target, takes_back: bool) -> RequiredParts {

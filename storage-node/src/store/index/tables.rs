@@ -11,35 +11,39 @@ use crate::store::index::Index;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::stack::StackNumber;
 
-/// The view tables of all volumes and the view-related state of their replicas, except for block counts. Persisted in
-/// the checkpoint root.
+/// The view tables (snapshot trees) of all volumes, and the snapshot-related state of their replicas except for block
+/// counts. Persisted in every checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     by_volume: BTreeMap<VolumeId, StampedTable>,
-    /// Maximum number of bytes that the view tables take in a checkpoint's root. Cached because every write needs it.
+    /// Maximum number of bytes that the volumes' snapshot tables take in a checkpoint. Cached because the free-space
+    /// check of every write needs it.
     table_bytes: usize,
-    /// Fragments collected so far of the view table being restored from a checkpoint.
+    /// Bytes collected so far of the snapshot table being restored from a checkpoint, which stores it in fragments.
     pieces: Vec<u8>,
-    /// Version through which each replica is synced. Replicas at version zero are omitted.
+    /// Version up to which each replica has every write, as reported by the volume's holder. Replicas at version zero
+    /// are omitted.
     synced_through: BTreeMap<GroupId, Version>,
     pub(super) removals: BTreeMap<GroupId, Removal>,
-    /// Replicas that are unusable because their index pages are inconsistent with the view table; see
-    /// [`Index::inconsistent_with`].
+    /// Replicas that are unusable because their index pages do not fit the snapshot history in their volume's current
+    /// table; see [`Index::inconsistent_with`].
     inconsistent: BTreeSet<GroupId>,
 }
 
 /// Progress of removing the index pages of deleted views from one replica (rule V5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removal {
-    /// Position of the removal scan. No pages of deleted views remain before it.
+    /// Position of the background scan that removes the index pages of deleted snapshots. No such pages remain before
+    /// it.
     pub(crate) next: StackNumber,
-    /// Whether an entire branch of views was deleted, so that some pages may belong to no view.
+    /// Whether an entire branch of the snapshot tree was deleted, so that no remaining view takes over some of the
+    /// index pages.
     pub(crate) has_dead_branch: bool,
 }
 
 impl Tables {
-    /// Returns the view table of `volume`. A volume without one has only layer 0, and uses a faster path through the
-    /// index.
+    /// Returns the view table (snapshot tree) of `volume`. A volume without one has no snapshots, keeps all blocks in
+    /// layer 0, and uses a faster path through the index.
     pub(crate) fn get(&self, volume: VolumeId) -> Option<&StampedTable> {
         self.by_volume.get(&volume)
     }
@@ -56,13 +60,15 @@ impl Tables {
         self.inconsistent.contains(&group)
     }
 
-    /// Returns the maximum number of bytes that [`Tables::entries`] take in a checkpoint's root.
+    /// Returns the maximum number of bytes that the snapshot-related entries from [`Tables::entries`] take in a
+    /// checkpoint's directory.
     pub(crate) fn root_bytes(&self) -> usize {
         self.table_bytes
             + (self.synced_through.len() + self.removals.len() + self.inconsistent.len()) * VIEWS_ENTRY_BYTES_MAX
     }
 
-    /// Returns the view-related entries to store in a checkpoint's root.
+    /// Returns the entries with which a checkpoint's directory stores the snapshot tables and the snapshot-related
+    /// state of each replica.
     pub(crate) fn entries(&self) -> impl Iterator<Item = ViewsEntry> {
         let tables = self
             .by_volume
@@ -82,7 +88,8 @@ impl Tables {
             .chain(self.inconsistent.iter().copied().map(ViewsEntry::Inconsistent))
     }
 
-    /// Restores one entry of a checkpoint's root. Returns `false` if it is malformed or a duplicate.
+    /// Restores one snapshot-related entry of a checkpoint's directory. Returns `false` if it is malformed or a
+    /// duplicate.
     pub(super) fn restore(&mut self, entry: ViewsEntry) -> bool {
         match entry {
             ViewsEntry::TablePiece { volume, is_last, bytes } => {
@@ -126,24 +133,26 @@ impl Index {
         &self.tables
     }
 
-    /// Whether the volume of `group` has a view table.
+    /// Whether a view table (snapshot tree) is stored for the volume of `group`.
     pub(crate) fn has_table(&self, group: GroupId) -> bool {
         self.tables.get(group.volume).is_some()
     }
 
-    /// Returns the view table of `volume`, or the initial single-view table if none is stored.
+    /// Returns the view table (snapshot tree) of `volume`. If none is stored, returns the initial table, which has only
+    /// the writable head.
     pub(crate) fn views(&self, volume: VolumeId) -> &ViewTable {
         self.tables.get(volume).map_or(ViewTable::first(), |held| &held.table)
     }
 
-    /// Whether index pages of `group` may share data blocks. Always `true` for a dropped replica, which may outlive its
-    /// view table.
+    /// Whether several index pages of `group` may point to the same data block, as they do in a volume with snapshots.
+    /// Always `true` for a dropped replica, whose snapshot table may already be gone.
     pub(crate) fn may_share(&self, group: GroupId) -> bool {
         self.has_table(group) || !self.has_replica(group)
     }
 
-    /// Returns `key` with its layer set to the view in which `version` was written (rule V7), or `None` if there is no
-    /// such view.
+    /// Returns `key` with its layer set to the view (snapshot or writable head) in which `version` was written, or
+    /// `None` if there is no such view. A block shared by several views is scrubbed and reported under this one (rule
+    /// V7).
     pub(crate) fn birth_key(&self, key: ChunkKey, version: Version) -> Option<ChunkKey> {
         Some(key.in_layer(self.views(key.group.volume).view_of_version(version)?))
     }
@@ -157,8 +166,8 @@ impl Index {
         self.replicas.range(group(0)..=group(u8::MAX)).map(|(group, _)| *group)
     }
 
-    /// Applies a `Views` record: stores the new view table, if any, and the versions through which the replicas in
-    /// `synced_through` are synced.
+    /// Applies a `Views` log record: stores the volume's new snapshot table, if any, and for each group in
+    /// `synced_through` the version up to which its replica has every write.
     pub(super) fn set_views(
         &mut self,
         volume: VolumeId,
@@ -178,13 +187,13 @@ impl Index {
         }
     }
 
-    /// Returns the replicas of `volume` whose index pages are inconsistent with the view table `new`. Using them would
-    /// free blocks that other pages still reference.
+    /// Returns the replicas of `volume` whose index pages do not fit the snapshot history in the view table `new`.
+    /// Using them under that table would free blocks that other pages still reference.
     ///
     /// Current members of a group are consistent with every table from an honest holder (rules V11 and V15). A former
     /// member may not be:
-    /// 1. It is ejected while it has pages of two branches of views.
-    /// 2. One branch is deleted, and its layers are assigned to a view of the other.
+    /// 1. It is ejected while it has pages of two branches of the snapshot tree.
+    /// 2. One branch is deleted, and its layer numbers are assigned to a view of the other.
     /// 3. The device receives that table. The view now reads a page that inherits from the wrong branch.
     pub(crate) fn inconsistent_with(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
         let old = self.views(volume);
@@ -238,14 +247,14 @@ impl Index {
     }
 }
 
-/// Returns the views of table `new` that absorb a view deleted since table `old`.
+/// Returns the views of the snapshot table `new` that take over the blocks of a snapshot deleted since table `old`.
 pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> {
     let gone = old.views().iter().filter(|view| new.view(view.layer).is_none());
     gone.filter_map(|view| new.view_of_layer(view.layer)).collect()
 }
 
-/// Whether table `new` is a valid successor of `old`: no view of `old` is split, and each inherits from the same layers
-/// as before.
+/// Whether the snapshot table `new` is a valid successor of `old`: no view of `old` is split across several views, and
+/// each keeps the same ancestors' data.
 fn is_valid_successor(old: &ViewTable, new: &ViewTable) -> bool {
     let keeps_parent = |(at, view): (usize, &View)| {
         let mut earlier = old.views()[..at].iter().map(|view| view.layer);
@@ -261,7 +270,8 @@ fn is_valid_successor(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans().iter().all(stays) && old.views().iter().enumerate().all(keeps_parent)
 }
 
-/// Whether a layer that belongs to no view in table `old` belongs to a view in `new`.
+/// Whether a layer (the writes between two snapshots) that belongs to no view in table `old`, because its branch of
+/// snapshots was deleted, belongs to a view again in `new`.
 fn revives_dead_layer(old: &ViewTable, new: &ViewTable) -> bool {
     old.spans()
         .iter()

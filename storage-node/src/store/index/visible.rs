@@ -21,13 +21,14 @@ use crate::store::limits::PAGE_ENTRIES;
 /// Read access to the 256 entries of an index page that is in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Entries<'a> {
-    /// Every entry of the page is this hole.
+    /// All 256 entries of the index page equal this absent or zero entry.
     Uniform(Entry),
-    /// A page with per-block entries, and the buffered changes that override some of them.
+    /// An index page with an entry for each block, and the buffered small writes that override some of them.
     Listed(&'a ResidentPage, &'a [Change]),
 }
 
-/// The index entries of a block range as visible in one view.
+/// The index entries of a block range as seen by one view (a snapshot or the writable head), including those inherited
+/// from older snapshots.
 #[derive(Debug)]
 pub(crate) struct VisibleEntries<'a> {
     range: BlockRange,
@@ -85,7 +86,8 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Returns the page's entries without its buffered changes applied.
+    /// Returns the index page's entries as stored in the page, ignoring the small writes that are still buffered for
+    /// it.
     pub(super) fn without_changes(self) -> Entries<'a> {
         match self {
             Entries::Listed(page, _) => Entries::Listed(page, &[]),
@@ -113,8 +115,8 @@ impl<'a> Entries<'a> {
 }
 
 impl<'a> VisibleEntries<'a> {
-    /// Returns the entry of each block in the range. With `born_only`, inherited blocks are reported as never written
-    /// (rule V13).
+    /// Returns the index entry of each block in the range. With `born_only`, blocks inherited from older snapshots are
+    /// reported as never written (rule V13).
     pub(crate) fn entries(&self, born_only: bool) -> impl Iterator<Item = Entry> {
         let above = if born_only { self.born_above } else { Version::ZERO };
         let first = page_of(self.range.start());
@@ -141,7 +143,8 @@ impl<'a> VisibleEntries<'a> {
 }
 
 impl Index {
-    /// Checks that the replica of `key` exists and is usable, and that its volume has the view `key.layer`.
+    /// Checks that the replica of `key` exists and is usable, and that `key.layer` is the id of a snapshot or the
+    /// writable head of its volume.
     pub(crate) fn check_view(&self, key: ChunkKey) -> Result<(), StoreError> {
         if !self.has_replica(key.group) {
             Err(StoreError::NoReplica)
@@ -162,8 +165,8 @@ impl Index {
         }
     }
 
-    /// Finds the page that the view of `at` reads: its own or an ancestor's. Also returns the key range searched. Only
-    /// leaves in memory are searched.
+    /// Finds the index page from which the view (snapshot or writable head) of `at` reads these blocks: its own, or an
+    /// ancestor snapshot's. Also returns the key range searched. Only index leaves in memory are searched.
     pub(crate) fn find(&self, table: &ViewTable, at: PageKey) -> (Option<PageKey>, RangeInclusive<ChunkKey>) {
         let view = at.chunk.layer;
         let spans = table.spans();
@@ -179,8 +182,8 @@ impl Index {
         )
     }
 
-    /// Returns the entry of `block` as visible in the view of `key`, or `None` if the required index parts are not in
-    /// memory.
+    /// Returns the index entry of `block` as seen by the view (snapshot or writable head) of `key`, or `None` if the
+    /// required index parts are not in memory.
     pub(crate) fn entry(&self, key: ChunkKey, block: u32) -> Option<Entry> {
         let Some(held) = self.tables.get(key.group.volume) else {
             return self.chunk(key)?.entry(block);
@@ -190,8 +193,8 @@ impl Index {
         Some(entries.get(slot_of(block)))
     }
 
-    /// Returns the entries of the blocks `at` as visible in their view, and marks the pages as recently used. Fails if
-    /// a required part is not in memory.
+    /// Returns the index entries of the blocks `at` as seen by their view (snapshot or writable head), and marks the
+    /// pages as recently used. Fails if a required part of the index is not in memory.
     pub(crate) fn visible_entries(&self, at: &Target) -> Result<VisibleEntries<'_>, MissingParts> {
         const AT_HAND: &str = "nothing is unknown";
         let range = at.range;

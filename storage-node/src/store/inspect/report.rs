@@ -67,9 +67,9 @@ pub struct CheckpointSummary {
     pub sequence: u64,
     /// Last commit covered by the checkpoint.
     pub commit: u64,
-    /// Number of blocks in the checkpoint's root.
+    /// Number of device blocks in the checkpoint's top-level directory.
     pub directory_blocks: u64,
-    /// Number of sealed volumes in the checkpoint.
+    /// Number of volumes for which the checkpoint has a seal (the highest generation seen).
     pub seals: u64,
     /// Number of replicas in the checkpoint.
     pub replicas: u64,
@@ -92,8 +92,8 @@ pub struct Contents {
     pub scrub: Option<ScrubState>,
     /// Highest sealed generation of each volume.
     pub seals: Vec<(VolumeId, Generation)>,
-    /// Metadata blobs stored by the node, such as the cluster's incarnation card, volume descriptors and group
-    /// configurations.
+    /// Metadata blobs stored by the node, such as the signed statement of the cluster's incarnation, volume descriptors
+    /// and group configurations.
     pub notes: BTreeMap<NoteSubject, Note>,
     /// The replicas, ordered by group. Limited to `InspectOptions::volume` if that is set.
     pub replicas: Vec<ReplicaSummary>,
@@ -127,21 +127,22 @@ pub struct ReplicaSummary {
     pub epoch: Epoch,
     /// Number of data blocks according to the replica's stored counter.
     pub blocks_counted: u64,
-    /// Per-layer statistics obtained by scanning the replica's index.
+    /// Statistics for each layer (the writes between two snapshots), obtained by scanning the replica's index.
     pub layers: Vec<LayerSummary>,
 }
 
-/// Index statistics for one layer of a replica.
+/// Index statistics for one layer of a replica, that is, for the writes between two snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LayerSummary {
     pub layer: Layer,
-    /// Number of chunks that the index lists for this layer.
+    /// Number of chunks that the index lists for this layer (the writes between two snapshots).
     pub chunks: u64,
-    /// Number of chunks that have data in this layer.
+    /// Number of chunks that have data in this layer (the writes between two snapshots).
     pub data_chunks: u64,
     /// Number of index pages with per-block entries, whether on the device or awaiting the next checkpoint.
     pub index_pages: u64,
-    /// Number of data blocks in this layer that are not shared with a lower layer.
+    /// Number of data blocks that this layer (the writes between two snapshots) references and that no earlier layer
+    /// shares.
     pub data_blocks: u64,
     /// Number of contiguous device extents that hold the layer's data, counted per chunk. Equals `data_chunks` if
     /// nothing is fragmented.
@@ -174,7 +175,7 @@ pub enum DamageKind {
     Unreadable,
     /// The index already marks a block's content as lost.
     Lost,
-    /// Two owners claim the same device block.
+    /// Two owners, such as index entries or metadata structures, claim the same device block.
     DoubleAllocation,
     /// A block is in use but recorded as free, so it may be overwritten.
     Unmapped,

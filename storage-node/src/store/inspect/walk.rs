@@ -33,7 +33,8 @@ pub(super) struct Walk<'a> {
     progress: &'a mut dyn FnMut(InspectProgress),
     /// Device blocks found so far that hold referenced data or index pages.
     seen: Bitmap,
-    /// The current chunk, and the entries seen in its lower layers as (device location, block, version, checksum).
+    /// The current chunk, and the index entries already seen in its older snapshots, as (device location, block,
+    /// version, checksum). Used to recognize blocks that snapshots legitimately share.
     shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
     /// The current chunk, and the device blocks of its index pages seen so far. Pages of one chunk may share a block.
     page_blocks: (ChunkKey, Vec<PagePointer>),
@@ -47,19 +48,20 @@ pub(super) struct Walk<'a> {
 /// State of an index page before the scan reads it: in memory, on disk or lost.
 enum PageSource {
     Entries(Box<MergedPage>, Option<PagePointer>),
-    /// The page must be read from this location, and then combined with these buffered changes.
+    /// The index page must be read from this location, and then combined with the small writes that are still buffered
+    /// for it.
     OnDisk(PagePointer, Buffer),
     Lost,
 }
 
-/// An item of the scan: the start of a chunk (`None`), or one of its pages with its number.
+/// An item of the inspection's index scan: the start of a chunk (`None`), or one of its index pages with its number.
 type ChunkPage = (ChunkKey, Option<(u8, PageSource)>);
 
-/// Tracks the current contiguous run of data within a chunk, in order to count extents.
+/// Tracks the current contiguous range of device blocks within a chunk's data, in order to count extents.
 #[derive(Default)]
 struct Extents {
     chunk: Option<ChunkKey>,
-    /// Device block just past the end of the current run.
+    /// Device block just past the end of the extent being tracked.
     end: u64,
 }
 
@@ -338,8 +340,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Whether a lower layer has an identical entry for the same block. Any other duplicate reference to a device block
-    /// is damage.
+    /// Whether `entry` is inherited: the scan has already seen an identical entry for the same block in an older
+    /// snapshot. Any other duplicate reference to a device block is damage.
     fn is_inherited(&mut self, key: PageKey, slot: u32, entry: &Entry) -> bool {
         let chunk = key.chunk.in_layer(Layer(0));
         if self.shared.0 != chunk {

@@ -32,7 +32,7 @@ pub(crate) enum Purpose {
     /// Rewrite of a superblock copy, to repair it or to raise the feature level.
     SuperblockWrite,
     SuperblockFlush,
-    /// Read issued by the scrub or by compaction, with that task's read id.
+    /// Read issued by the scrub or by compaction. The number identifies the read among that task's reads in flight.
     Walk(Walker, u64),
     /// Write of blocks being moved by the compaction request with this ticket.
     MoveWrite(Ticket),

@@ -10,7 +10,7 @@ pub(crate) struct UnflushedWrites {
     /// Number of writes issued so far that need a flush.
     begun: u64,
     in_flight: u64,
-    /// Number of initial writes, out of `begun`, that are known to be durable.
+    /// Number of writes known to be durable. These are the earliest of the `begun` writes issued so far.
     durable: u64,
     /// Number of writes that each in-flight flush covers, by the flush's token.
     flushes: Map<u64, u64>,

@@ -32,18 +32,19 @@ pub(crate) struct CollectRequest {
     pub(crate) to: Cursor,
     pub(crate) above: Version,
     pub(crate) runs_max: usize,
-    /// If `true`, lists each block under the view in which it was written. If `false`, lists every block visible in the
-    /// view `from.layer`.
+    /// If `true`, lists each block once, under the view (snapshot or writable head) in which it was written. If
+    /// `false`, lists every block visible in the view `from.layer`, including inherited ones.
     pub(crate) born_only: bool,
 }
 
 /// Filter that selects which blocks of an index page are listed.
 #[derive(Clone, Copy)]
 struct ListFilter {
-    /// View under which the blocks are listed.
+    /// Id of the view (snapshot or writable head) under which the blocks are reported.
     view: Layer,
     above: Version,
-    /// Damaged blocks are listed only if their version is above this one.
+    /// Version above which damaged blocks are listed. It may be lower than `above`, so that damage to older blocks is
+    /// reported too.
     damaged_above: Version,
 }
 
@@ -61,7 +62,7 @@ impl ListFilter {
     }
 }
 
-/// A `Collect` request in progress.
+/// A `Collect` request in progress, which lists the blocks of a replica with their versions.
 #[derive(Clone, Debug)]
 pub(crate) struct Collect {
     request: CollectRequest,
@@ -69,11 +70,13 @@ pub(crate) struct Collect {
     /// evicted before the next ones arrive, so it might never finish.
     at: Cursor,
     runs: RunList,
-    /// Value of `Index::drops` when the listing started, used to detect a dropped replica.
+    /// Number of replicas dropped on this device (`Index::drops`) when the listing started. If it changes, the listed
+    /// replica may have been replaced, so the listing restarts.
     drops: u64,
     /// Index page or leaf whose load the listing is waiting for.
     awaits: Option<MissingPart>,
-    /// Keys that pin the other index parts that the listing needs while it waits.
+    /// Page keys that keep the index leaves of the listing's current chunk from being evicted while it waits for a
+    /// load.
     pins: Vec<PageKey>,
     /// Pages that the listing has prefetched and not yet listed.
     prefetched: Vec<PageKey>,
@@ -81,37 +84,39 @@ pub(crate) struct Collect {
     loads_left: usize,
 }
 
-/// Accumulates the response to a `Collect` request, coalescing adjacent blocks into runs.
+/// Accumulates the response to a `Collect` request, coalescing adjacent blocks with the same version and kind of
+/// content into one range (a `Run`).
 #[derive(Clone, Debug)]
 struct RunList {
     runs: Vec<Run>,
     max: usize,
-    /// Number of index pages that may still be examined. Bounds the work when few blocks are new, so that the response
-    /// fills slowly.
+    /// Number of index pages that the request may still examine. Bounds the work when few blocks match, in which case
+    /// the limit on the response size would not end it soon.
     pages_left: usize,
 }
 
 /// One attempt to advance a `Collect` request using the index parts that are in memory.
 struct Listing<'a> {
     runs: &'a mut RunList,
-    /// Position at which the listing was blocked by a missing index part. Beyond it, the attempt only looks ahead for
-    /// parts to prefetch.
+    /// Position at which the block listing had to stop because an index page or leaf is not in memory, or `None` if it
+    /// has not stopped. Beyond this position, the attempt only looks ahead for parts to prefetch.
     at: Option<Cursor>,
-    /// Index parts to load: the one that blocked the listing, followed by those to prefetch.
+    /// Index pages and leaves to load: the one that the block listing is waiting for, followed by those to prefetch.
     missing: Vec<MissingPart>,
-    /// Keys that pin the leaves of the chunk in which the listing was blocked.
+    /// Page keys that keep the index leaves of the chunk at which the block listing has stopped from being evicted.
     pins: Vec<PageKey>,
     /// Number of pages that the look-ahead for prefetching may still examine.
     lookahead_left: usize,
-    /// Number of runs that will certainly still fit into the response after everything that the look-ahead has
-    /// examined.
+    /// Number of block ranges that will certainly still fit into the response after all the pages examined so far for
+    /// prefetching have been listed. Prefetching stops when it runs out.
     room_ahead: usize,
     /// In-memory pages that this attempt has listed.
     scanned: Vec<PageKey>,
 }
 
 impl Listing<'_> {
-    /// Adds `run` to the response, or only counts it while looking ahead. Returns `false` if the response is full.
+    /// Adds the block range `run` to the response, or only counts it while looking ahead for pages to prefetch. Returns
+    /// `false` if the response is full.
     fn push(&mut self, run: Run) -> bool {
         if self.at.is_none() {
             return self.runs.push(run);
@@ -131,8 +136,8 @@ impl Listing<'_> {
         may
     }
 
-    /// Notes that `part` is not in memory and may contribute up to `runs` runs. It is scheduled for loading only if
-    /// they will fit into the response.
+    /// Notes that the index part `part` is not in memory and may contribute up to `runs` block ranges to the response.
+    /// It is scheduled for loading only if they will fit.
     fn note_missing(&mut self, at: Cursor, part: MissingPart, runs: u32) -> Result<(), StopReason> {
         let runs = runs as usize;
         let is_page = matches!(part, MissingPart::OnDisk(..));
@@ -166,7 +171,8 @@ impl RunList {
         }
     }
 
-    /// Appends `run`, merging it with the previous run if possible. Returns `false` if the response is full.
+    /// Appends the block range `run` to the response, merging it with the previous one if possible. Returns `false` if
+    /// the response is full.
     fn push(&mut self, mut run: Run) -> bool {
         if let Content::Data(checksum) = &mut run.state.content {
             // The list of recent changes has no checksums, and the response must not depend on its source.
@@ -302,7 +308,8 @@ impl Collect {
         matches!(part, MissingPart::OnDisk(page, _) if self.prefetched.contains(&page))
     }
 
-    /// Starts loading the first of `parts`, which blocks the listing, and prefetches the others.
+    /// Starts loading the first of the index parts `parts`, without which the block listing cannot continue, and
+    /// prefetches the others.
     fn load(&mut self, cx: &mut Context, parts: &[MissingPart]) -> Result<(), StoreError> {
         let first = *parts.first().expect("something is missing");
         if first == MissingPart::Lost {

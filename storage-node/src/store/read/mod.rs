@@ -43,7 +43,8 @@ pub(crate) struct PieceNumber(u32);
 
 #[derive(Clone, Debug)]
 enum WaitingRequest {
-    /// A read request. The flag is `born_only`: whether to omit inherited blocks.
+    /// A read request. The flag is `born_only`: whether blocks inherited from older snapshots are reported as never
+    /// written.
     Read(Ticket, Target, bool),
     Collect(Ticket, Box<Collect>),
 }

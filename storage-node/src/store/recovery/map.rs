@@ -6,7 +6,8 @@ use crate::store::limits::{MAP_JOURNAL_STEP, MAP_PAGES_AT_OPENING, SWEEP_MAP_PAG
 use crate::store::space::map::{MapPage, MapPointer};
 use crate::store::status::OpenError;
 
-/// Free-space map blocks being read during recovery: all first copies, followed by all second copies if `copies` is 2.
+/// Free-space map blocks being read during recovery. Each is stored twice; the reads are all first copies, followed by
+/// all second copies if `copies` is 2.
 #[derive(Debug)]
 pub(super) struct MapRead {
     pointers: Vec<(MapPage, MapPointer)>,

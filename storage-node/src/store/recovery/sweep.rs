@@ -25,13 +25,14 @@ pub(super) struct Sweep {
     next: Option<ChunkKey>,
     /// Index leaves whose reads are in flight.
     leaves: Vec<(ChunkKey, PagePointer)>,
-    /// Index pages yet to be read, as (location, whether it may share data blocks, page number, buffered changes).
+    /// Index pages yet to be read, as (location, whether the page may share data blocks with other snapshots, page
+    /// number, small writes buffered for it).
     pages: VecDeque<(PagePointer, bool, u8, Buffer)>,
     /// Index pages whose reads are in flight, in the same form as `pages`.
     reading: Vec<(PagePointer, bool, u8, Buffer)>,
     /// Device blocks found so far to be referenced.
     referenced: Bitmap,
-    /// Number of device blocks with index pages found so far in this pass.
+    /// Number of device blocks with index pages found so far in the current pass over the index.
     index_pages: u64,
     /// Number of index page blocks found by the first pass, for progress reporting.
     pages_total: u64,
@@ -112,7 +113,8 @@ impl Sweep {
         Ok(())
     }
 
-    /// Processes the `results` of the leaf or page reads in flight.
+    /// Processes the `results` of the index leaf or page reads that the scan for leaked blocks has issued, noting the
+    /// device blocks that they reference.
     fn handle_results(&mut self, loaded: &ReplayState, results: Vec<BlockRead>) -> Result<(), SweepError> {
         let mut results = results.into_iter();
         for (key, home) in std::mem::take(&mut self.leaves) {
@@ -131,7 +133,8 @@ impl Sweep {
         Ok(())
     }
 
-    /// Returns the device blocks to read next, or `None` when the scan is complete.
+    /// Returns the device blocks that the scan for leaked blocks must read next, or `None` when it has seen the entire
+    /// index.
     fn next_reads(&mut self, loaded: &ReplayState) -> Result<Option<Vec<u64>>, SweepError> {
         loop {
             if !self.pages.is_empty() {

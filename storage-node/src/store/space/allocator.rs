@@ -20,11 +20,12 @@ use crate::store::space::longest_runs::LongestRuns;
 use crate::store::space::map::MapPage;
 use crate::store::space::non_resident::{NonResidentPages, PageSummary};
 
-/// Kind of free runs that an allocation may use.
+/// Kind of free extents that an allocation may use: any, or only small ones so that large ones are preserved for large
+/// writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RunKind {
     Any,
-    /// Only runs in regions that have no long run, so that long runs are preserved.
+    /// Only free extents in device regions that have no large one, so that large extents are preserved.
     Short,
 }
 
@@ -50,9 +51,10 @@ pub(crate) struct Allocator {
     allocated: Bitmap,
     non_resident: NonResidentPages,
     page_blocks: u64,
-    /// Length of the longest free run in each region. Zero for regions closed by compaction.
+    /// Length in blocks of the longest free extent in each region of the device. Zero for regions that are closed to
+    /// allocation while compaction empties them.
     longest: LongestRuns,
-    /// Regions whose entry in `longest` is out of date, without duplicates.
+    /// Regions whose cached length of the longest free extent (in `longest`) is out of date, without duplicates.
     stale: Vec<Region>,
     is_stale: Bitmap,
     space: Range<u64>,
@@ -74,16 +76,16 @@ pub(crate) struct Allocator {
     /// Bitmap of the regions that are closed to allocation while compaction clears them.
     closed: Bitmap,
     closed_count: u64,
-    /// Number of the `available` free blocks that lie in closed regions.
+    /// Number of the `available` free blocks that lie in regions closed to allocation while compaction empties them.
     closed_free: u64,
-    /// Block at which `allocate_hole` starts its next search.
+    /// Block at which `allocate_hole` starts its next search for a small free gap.
     hole_hint: u64,
 }
 
 impl Allocator {
-    /// Creates an allocator with no map page in memory. `used` lists each page that has marked blocks, with their
-    /// number and the approximate number of free blocks in long runs. `region_blocks` must be small enough for a region
-    /// to be scanned quickly.
+    /// Creates an allocator with no free-space map page in memory. `used` lists each page that has blocks in use, with
+    /// their number and the approximate number of free blocks in large extents. `region_blocks` must be small enough
+    /// for a region to be scanned quickly.
     pub(crate) fn new(
         space: Range<u64>,
         (page_blocks, region_blocks): (u64, u32),
@@ -141,16 +143,16 @@ impl Allocator {
             .until(self.region_of(blocks.end - 1).next())
     }
 
-    /// Returns a bitmap of the blocks of the non-resident `page` that are allocated but not marked in the free-space
-    /// map, such as log blocks.
+    /// Returns a bitmap of the blocks that are allocated but hold neither data nor index pages, such as log blocks, for
+    /// the free-space map page `page`, which is not in memory. The map itself does not record these blocks.
     pub(super) fn busy(&self, page: MapPage) -> PageBits {
         let mut bits = self.allocated.clear_page(page.0);
         self.non_resident.fill_busy(page, &mut bits);
         bits
     }
 
-    /// Makes map page `page` available for allocation, given its `marked` bitmap. The exact bits replace the page's
-    /// summary.
+    /// Makes the blocks of free-space map page `page` available for allocation, given its bitmap `marked` of blocks in
+    /// use. The exact bits replace the free block counts that were kept while the page was not in memory.
     pub(super) fn page_in(&mut self, page: MapPage, marked: &[u64]) {
         let mut bits = self.busy(page);
         bits.iter_mut().zip(marked).for_each(|(word, marked)| *word |= marked);
@@ -169,7 +171,8 @@ impl Allocator {
         self.refresh();
     }
 
-    /// Replaces the bitmap of the evicted map page `page` with a summary. `marked` is its bitmap in the free-space map.
+    /// Replaces the allocator's bitmap for the evicted free-space map page `page` with a summary of its free block
+    /// counts. `marked` is the page's bitmap of blocks that hold data or index pages.
     pub(super) fn page_out(&mut self, page: MapPage, marked: &[u64]) {
         assert!(self.can_evict(page), "what is given out ends in {page:?}");
         let summary = self.summary(page);
@@ -183,8 +186,9 @@ impl Allocator {
         self.refresh();
     }
 
-    /// Whether `page` may be evicted: it must lie entirely before the allocation limit, because a summary does not
-    /// record where its free blocks are.
+    /// Whether free-space map page `page` may be evicted. It must lie entirely before the allocation limit (the end of
+    /// the preallocated part of a backing file), because the counts kept for an evicted page do not say on which side
+    /// of the limit its free blocks are.
     pub(super) fn can_evict(&self, page: MapPage) -> bool {
         self.page(page).end <= self.end
     }
@@ -203,8 +207,8 @@ impl Allocator {
         }
     }
 
-    /// Stores the `summary` of a non-resident map page. A page that contains a closed region is not offered for
-    /// loading.
+    /// Stores the free block counts `summary` of a free-space map page that is not in memory. If the page covers a
+    /// region that compaction is emptying, it is not offered for loading.
     fn set_summary(&mut self, page: MapPage, summary: PageSummary) {
         let is_closed = self.closed_count > 0 && self.regions_of(page).any(|region| self.closed.get(region.0.into()));
         self.non_resident.set(page, summary, !is_closed);
@@ -215,8 +219,8 @@ impl Allocator {
         closed.map(|region| u64::from(self.region_available(region))).sum()
     }
 
-    /// Chooses the best map page to load for allocations of kind `runs`. The page is not chosen again until its summary
-    /// changes.
+    /// Chooses the free-space map page to load that has the most useful free extents of kind `runs`. The page is not
+    /// chosen again until its free block counts change.
     pub(super) fn choose_page(&mut self, runs: RunKind) -> Option<(MapPage, PageSummary)> {
         let page = self
             .non_resident
@@ -226,8 +230,9 @@ impl Allocator {
         Some((page, summary))
     }
 
-    /// Notes that the allocated `block` was marked or unmarked in the free-space map. Matters only if its page is not
-    /// in memory.
+    /// Notes that the allocated `block` now holds data or an index page (`is_marked`), or no longer does. Matters only
+    /// if its free-space map page is not in memory, since the allocator then tracks the allocated blocks that the map
+    /// does not record.
     pub(super) fn note_marked(&mut self, block: u64, is_marked: bool) {
         if !self.allocated.has(block) {
             let edit = Edit::new(block % self.page_blocks, !is_marked);
@@ -240,12 +245,14 @@ impl Allocator {
         self.available
     }
 
-    /// Returns the number of free blocks outside closed regions that can be allocated without loading a map page.
+    /// Returns the number of free blocks that can be allocated without loading a free-space map page, excluding those
+    /// in regions that compaction is emptying.
     pub(crate) fn open_available(&self) -> u64 {
         self.available - self.closed_free
     }
 
-    /// Returns the number of blocks in long free runs on resident map pages, as of the last `refresh`.
+    /// Returns the number of blocks in large free extents on the free-space map pages that are in memory, as of the
+    /// last `refresh`.
     pub(crate) fn long_available(&self) -> u64 {
         self.longest.long_blocks()
     }
@@ -254,17 +261,18 @@ impl Allocator {
         self.total_allocated
     }
 
-    /// Returns the approximate number of blocks in long free runs on the entire device, as of the last `refresh`.
+    /// Returns the approximate number of blocks in large free extents on the entire device, as of the last `refresh`.
     pub(crate) fn long_blocks(&self) -> u64 {
         self.longest.long_blocks() + self.non_resident.long_blocks()
     }
 
-    /// Returns the number of blocks in long free runs that are reserved for long writes.
+    /// Returns the number of blocks of large free extents that the allocator tries to keep for large writes.
     pub(crate) fn long_reserve(&self) -> u64 {
         (self.free / SPARED_FREE_PART).min(self.space.end / SPARED_DEVICE_PART)
     }
 
-    /// Returns the kind of runs that small writes and metadata should use: only short ones while long runs are scarce.
+    /// Returns the kind of free extents that small writes and metadata should use: only small ones while large ones are
+    /// scarce.
     pub(crate) fn runs_for_small(&self) -> RunKind {
         match self.long_blocks() {
             long if (1..=self.long_reserve()).contains(&long) => RunKind::Short,
@@ -281,17 +289,20 @@ impl Allocator {
         self.free - self.beyond
     }
 
-    /// Returns the number of free blocks beyond the allocation limit, which cannot be allocated yet.
+    /// Returns the number of free blocks that cannot be allocated yet, because they lie beyond the preallocated part of
+    /// the backing file.
     pub(crate) fn beyond(&self) -> u64 {
         self.beyond
     }
 
-    /// Returns the current allocation limit: no block at or after it is allocated.
+    /// Returns the current allocation limit, the end of the preallocated part of a backing file: no block at or after
+    /// it is allocated.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Sets the allocation limit, so that no block from `end` on is allocated. Changing it reopens all closed regions.
+    /// Sets the allocation limit, so that no block from `end` on is allocated. Changing it reopens all regions that
+    /// compaction has closed to allocation.
     pub(crate) fn set_end(&mut self, end: u64) {
         let end = end.clamp(self.space.start, self.space.end);
         if end == self.end {
@@ -323,8 +334,8 @@ impl Allocator {
         self.refresh();
     }
 
-    /// Returns the number of free blocks outside closed regions. Overestimates if closed regions are on map pages that
-    /// are not in memory.
+    /// Returns the number of free blocks outside the regions that compaction has closed to allocation. Overestimates if
+    /// such regions are on free-space map pages that are not in memory.
     pub(crate) fn open_free(&self) -> u64 {
         self.free() - self.closed_free
     }
@@ -339,8 +350,8 @@ impl Allocator {
         Region((block >> self.region_blocks.ilog2()) as u32)
     }
 
-    /// Returns the number of free blocks in `region`, and whether it has a long free run. If its map page is not in
-    /// memory, both are estimated from the page's average.
+    /// Returns the number of free blocks in `region`, and whether it has a large free extent. If its free-space map
+    /// page is not in memory, both are estimated from the page's average.
     pub(crate) fn region_free(&self, region: Region) -> (u32, bool) {
         let blocks = self.region(region);
         if self.allocated.has(blocks.start.min(self.space.end - 1)) {
@@ -356,7 +367,8 @@ impl Allocator {
         self.allocated.count_clear(&self.region(region))
     }
 
-    /// Whether `region` can be closed for compaction: it must lie entirely before the allocation limit.
+    /// Whether `region` can be closed to allocation so that compaction can empty it. It must lie entirely within the
+    /// part of the device that is currently allocatable.
     pub(crate) fn may_close(&self, region: Region) -> bool {
         self.region_of(self.end) > region
     }
@@ -404,8 +416,8 @@ impl Allocator {
         self.space.clone()
     }
 
-    /// Finds the first free run that starts in `range`, without allocating it. The run has at most `want` blocks, and
-    /// may extend past `range` up to the allocation limit.
+    /// Finds the first free extent that starts in `range`, without allocating it. The extent has at most `want` blocks,
+    /// and may reach past `range` up to the allocation limit.
     pub(crate) fn first_free(&self, range: Range<u64>, want: u32) -> Option<Extent> {
         let place = self.allocated.find(range.start, range.end, false)?;
         let count = self.free_from(place, self.end.min(place + u64::from(want)));
@@ -464,8 +476,9 @@ impl Allocator {
         self.beyond = add(self.beyond, change * i64::from(block >= self.end));
     }
 
-    /// Allocates a run of `want` blocks, or else one of the longest available. Uses the runs reserved for long writes,
-    /// and reopens closed regions, only as a last resort. Returns `None` if no resident map page has a free block.
+    /// Allocates a contiguous extent of `want` blocks, or else one of the longest available. Only as a last resort does
+    /// it use the large extents reserved for large writes, or reopen the regions that compaction is emptying. Returns
+    /// `None` if no free-space map page in memory has a free block.
     pub(crate) fn allocate_run(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
         let spares = self.runs_for_small() == RunKind::Short;
@@ -479,7 +492,7 @@ impl Allocator {
     }
 
     /// Allocates up to `want` contiguous blocks from the next free gap, however small, wrapping around the device.
-    /// Skips closed regions, and avoids regions with long runs while there are others.
+    /// Skips regions that compaction is emptying, and avoids regions with large free extents while there are others.
     pub(crate) fn allocate_hole(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
         let hole = self
@@ -509,7 +522,8 @@ impl Allocator {
         })
     }
 
-    /// Allocates a run of `want` blocks outside closed regions, or else one of the longest available.
+    /// Allocates a contiguous extent of `want` blocks, or else one of the longest available, outside the regions that
+    /// compaction is emptying. `runs` says whether large free extents may be used.
     pub(crate) fn allocate_open_run(&mut self, want: u32, runs: RunKind) -> Option<Extent> {
         self.refresh();
         let start = self.space.start;
@@ -529,8 +543,8 @@ impl Allocator {
         Some(found)
     }
 
-    /// Extends a run that ends at `end` by allocating up to `want` free blocks directly after it. Returns the number
-    /// allocated.
+    /// Extends an allocated extent that ends at `end` by allocating up to `want` free blocks directly after it. Returns
+    /// the number allocated.
     pub(crate) fn extend(&mut self, end: u64, want: u32) -> u32 {
         let count = self.free_from(end, (end + u64::from(want)).min(self.space.end));
         self.mark(Extent { place: end, count });
@@ -555,8 +569,8 @@ impl Allocator {
         first.until(last.next()).for_each(|region| self.touch(region));
     }
 
-    /// Returns the number of consecutive free blocks starting at `from`, stopping at `end` or at a region without runs
-    /// of kind `runs`.
+    /// Returns the number of consecutive free blocks starting at `from`. Stops at `end`, or at a region that this
+    /// allocation may not use: one that compaction is emptying, or, if `runs` is `Short`, one with a large free extent.
     fn open_from(&self, from: u64, end: u64, runs: RunKind) -> u32 {
         let end = from + u64::from(self.free_from(from, end));
         let mut regions = self.region_of(from).until(self.region_of(end.max(1) - 1).next());
@@ -607,7 +621,8 @@ impl Allocator {
         }
     }
 
-    /// Recomputes the longest free run of each region in which blocks were allocated or freed since the last call.
+    /// Recomputes the length of the longest free extent of each region in which blocks were allocated or freed since
+    /// the last call.
     pub(crate) fn refresh(&mut self) {
         while let Some(region) = self.stale.pop() {
             self.is_stale.set(region.0.into(), false);
@@ -627,7 +642,8 @@ impl Allocator {
         start.max(self.space.start).min(end)..end
     }
 
-    /// Finds a free run of `want` blocks in `range`, searching from the hint, or else one of the longest.
+    /// Finds a free extent of `want` blocks in `range`, or else one of the longest. The search starts where the
+    /// previous allocation ended.
     fn find_run(&self, range: Range<u64>, want: u32, runs: RunKind) -> Option<Extent> {
         if range.is_empty() {
             return None;
@@ -674,7 +690,8 @@ impl Allocator {
         Some(Extent { place, count })
     }
 
-    /// Returns the first free block of `range` that lies in a region with runs of kind `runs`.
+    /// Returns the first free block of `range` that lies in a region whose free extents are of the kind that `runs`
+    /// allows.
     fn find_any(&self, range: &Range<u64>, runs: RunKind) -> Option<u64> {
         let mut from = self.region_of(range.start);
         let end = self.region_of(range.end - 1).next();

@@ -49,7 +49,7 @@ impl Bitmap {
         vec![0; (self.word_count - first).min(1 << self.shift) as usize].into()
     }
 
-    /// Installs `word_count` as page `page`, or removes the page if `None`. Returns the previous content.
+    /// Installs `page_bits` as page `page` of the bitmap, or removes the page if `None`. Returns the previous content.
     pub(crate) fn put_page(&mut self, page: u32, page_bits: Option<PageBits>) -> Option<PageBits> {
         std::mem::replace(&mut self.pages[page as usize], page_bits)
     }
@@ -221,7 +221,7 @@ impl Bitmap {
     }
 }
 
-/// Sets bit number `bit` of `word_count` to `value`, and returns its previous value.
+/// Sets bit number `bit` of `page_bits` to `value`, and returns its previous value.
 pub(crate) fn set_bit(page_bits: &mut [u64], bit: u64, value: bool) -> bool {
     let word = &mut page_bits[bit as usize / 64];
     let bit = 1 << (bit % 64);
@@ -230,7 +230,7 @@ pub(crate) fn set_bit(page_bits: &mut [u64], bit: u64, value: bool) -> bool {
     old
 }
 
-/// Returns the positions of the set bits in `word_count`, in ascending order.
+/// Returns the positions of the set bits in `page_bits`, in ascending order.
 pub(crate) fn ones(page_bits: &[u64]) -> impl Iterator<Item = u64> {
     (0u64..).zip(page_bits).flat_map(|(word, bits)| {
         let lower = |bits: &u64| Some(bits & (bits - 1)).filter(|bits| *bits != 0);
@@ -239,7 +239,7 @@ pub(crate) fn ones(page_bits: &[u64]) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Returns the number of set bits in `word_count`.
+/// Returns the number of set bits in `page_bits`.
 pub(crate) fn count_ones(page_bits: &[u64]) -> u32 {
     page_bits.iter().map(|word| word.count_ones()).sum()
 }

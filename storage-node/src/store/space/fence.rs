@@ -10,9 +10,11 @@ pub(crate) struct ReadNumber(u64);
 /// Counts the reads in flight per `ReadNumber`, to determine when released blocks may be reused.
 #[derive(Debug, Default)]
 pub(super) struct ReadFence {
-    /// Read number of the first element of `counts`. All reads with a lower number have completed.
+    /// The `ReadNumber` that the first element of `counts` stands for. All device reads tagged with a lower number have
+    /// completed.
     oldest: u64,
-    /// Number of reads in flight for each read number, starting at `oldest`. New reads count in the last element.
+    /// Number of device reads in flight for each `ReadNumber`, starting at `oldest`. New reads count in the last
+    /// element.
     counts: VecDeque<u32>,
 }
 
@@ -25,7 +27,8 @@ impl ReadFence {
         ReadNumber(self.oldest + (self.counts.len().max(1) - 1) as u64)
     }
 
-    /// Returns the read number below which all reads have completed.
+    /// Returns the `ReadNumber` below which all device reads have completed. Blocks released before that point can be
+    /// reused.
     pub(super) fn oldest(&self) -> ReadNumber {
         ReadNumber(self.oldest)
     }

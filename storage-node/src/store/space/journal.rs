@@ -20,7 +20,9 @@ use crate::store::space::map::MapPointer;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct JournalBlock {
     pub(crate) pointer: MapPointer,
-    /// Cumulative number of map pages restated in the journal, as of the end of the checkpoint that wrote this block.
+    /// Cumulative number of free-space map pages whose full state the journal has repeated, as of the end of the
+    /// checkpoint that wrote this block. Once the count has grown by the number of pages in the map, every page has
+    /// been repeated since, and this block is obsolete.
     pub(crate) rejournaled: u64,
 }
 
@@ -32,7 +34,7 @@ pub(crate) struct Journal {
     /// Completed journal blocks of the checkpoint in progress that have no device location yet.
     full: VecDeque<Bytes>,
     filling: Vec<u8>,
-    /// Total size in bytes of all entries added since opening.
+    /// Total size in bytes of all entries added to the free-space map's journal since the store was opened.
     bytes: u64,
 }
 
@@ -47,7 +49,8 @@ impl Journal {
         &self.blocks
     }
 
-    /// Returns the cumulative number of map pages restated in the journal, over all rounds.
+    /// Returns the cumulative number of free-space map pages whose full state the journal has repeated. Pages are
+    /// repeated in round-robin order so that old journal blocks can be dropped.
     pub(super) fn rejournaled(&self) -> u64 {
         self.blocks.back().map_or(0, |block| block.rejournaled)
     }
@@ -56,8 +59,8 @@ impl Journal {
         self.bytes
     }
 
-    /// Appends a journal block listed in the checkpoint being recovered. Returns `false` if its `rejournaled` is out of order
-    /// or out of range.
+    /// Appends a journal block listed in the checkpoint being recovered. Returns `false` if its cumulative page counter
+    /// `rejournaled` is lower than the previous block's, or implausibly high.
     pub(crate) fn restore(&mut self, block: JournalBlock) -> bool {
         let follows = (self.rejournaled()..1 << 62).contains(&block.rejournaled);
         self.blocks.push_back(block);
@@ -97,9 +100,10 @@ impl Journal {
         self.placed.push(home);
     }
 
-    /// Finishes a checkpoint whose journal blocks all have locations. `rejournaled` is the cumulative number of pages
-    /// restated, and `pages` the number in one round. Returns the locations of the old journal blocks that are now
-    /// obsolete.
+    /// Finishes a checkpoint whose journal blocks all have device locations. `turn` is the cumulative number of
+    /// free-space map pages whose full state the journal has repeated, and `pages` is the number of pages in the map.
+    /// Returns the locations of the old journal blocks that are now obsolete, because every page has been repeated
+    /// after them.
     pub(super) fn end_checkpoint(&mut self, turn: u64, pages: u64) -> Vec<u64> {
         assert!(self.full.is_empty() && self.filling.is_empty(), "all is placed");
         let restated = self.blocks.partition_point(|block| block.rejournaled + pages <= turn);

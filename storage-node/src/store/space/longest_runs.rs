@@ -6,23 +6,24 @@ use std::ops::Range;
 use crate::store::space::allocator::{Region, RunKind};
 use crate::store::space::max_tree::MaxTree;
 
-/// Number of regions that form one tree leaf and are searched linearly. A group of regions without free runs takes no
-/// memory.
+/// Number of device regions that form one leaf of the search tree and are searched linearly. A group of regions without
+/// free blocks takes no memory.
 const GROUP: u32 = 32;
 
 #[derive(Clone, Debug)]
 pub(super) struct LongestRuns {
     groups: Vec<Option<Box<[u16; GROUP as usize]>>>,
-    /// For each kind of [`RunKind`], a tree over the longest run in each group of regions.
+    /// For each [`RunKind`] (any free extent, or only small ones), a search tree over the length of the longest such
+    /// extent in each group of regions.
     trees: [MaxTree; 2],
-    /// Minimum length in blocks for a run to count as long.
+    /// Minimum length in blocks for a free extent to count as long, that is, as suitable for large writes.
     long_min: u16,
-    /// Sum of the regions' longest runs, counting only runs of at least `long_min` blocks.
+    /// Sum of the lengths of each region's longest free extent, counting only extents of at least `long_min` blocks.
     long_blocks: u64,
 }
 
 impl LongestRuns {
-    /// Creates the structure for `regions` regions, initially without any free run.
+    /// Creates the table of each region's longest free extent for `regions` regions, initially without any free blocks.
     pub(super) fn new(regions: u32, long_min: u16) -> LongestRuns {
         let groups = regions.div_ceil(GROUP) as usize;
         LongestRuns {
@@ -37,12 +38,13 @@ impl LongestRuns {
         self.long_blocks
     }
 
-    /// Returns the length `run` if it counts as long, and otherwise zero.
+    /// Returns the extent length `run` if it is at least `long_min` blocks, and otherwise zero.
     pub(super) fn long_part(&self, run: u16) -> u16 {
         if run >= self.long_min { run } else { 0 }
     }
 
-    /// Returns the length of the longest free run in `region`, or zero if that run is not of kind `runs`.
+    /// Returns the length in blocks of the longest free extent in `region`. Returns zero if `runs` allows only small
+    /// extents and that one is large.
     pub(super) fn get(&self, region: Region, runs: RunKind) -> u16 {
         let group = self.groups[(region.0 / GROUP) as usize].as_ref();
         let run = group.map_or(0, |group| group[(region.0 % GROUP) as usize]);
@@ -69,7 +71,8 @@ impl LongestRuns {
         slot.take_if(|_| most == 0);
     }
 
-    /// Returns the first region in `from..end` with a free run of at least `want` blocks.
+    /// Returns the first region in `from..end` with a free extent of at least `want` blocks, among the regions that
+    /// `runs` allows.
     pub(super) fn first(&self, from: Region, end: Region, want: u16, runs: RunKind) -> Option<Region> {
         let within = |regions: Range<u32>| regions.map(Region).find(|region| self.get(*region, runs) >= want);
         let [head, groups, tail] = split(from, end);
@@ -81,7 +84,7 @@ impl LongestRuns {
         )
     }
 
-    /// Returns the length of the longest free run in the regions `from..end`.
+    /// Returns the length in blocks of the longest free extent in those regions of `from..end` that `runs` allows.
     pub(super) fn max(&self, from: Region, end: Region, runs: RunKind) -> u16 {
         let [head, groups, tail] = split(from, end);
         let edges = head.chain(tail).map(|region| self.get(Region(region), runs));
@@ -89,8 +92,8 @@ impl LongestRuns {
     }
 }
 
-/// Splits the regions `from..end` into three ranges: leading regions, complete groups (as group numbers), and trailing
-/// regions.
+/// Splits the regions `from..end` at the boundaries of the search tree's leaves, each a group of `GROUP` regions.
+/// Returns the leading regions, the complete groups (as group numbers), and the trailing regions.
 fn split(Region(from): Region, Region(end): Region) -> [Range<u32>; 3] {
     let first = from.div_ceil(GROUP);
     let last = end / GROUP;

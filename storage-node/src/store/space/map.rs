@@ -47,11 +47,12 @@ impl MapPointer {
 #[derive(Clone, Debug, Default)]
 struct Page {
     pointer: Option<MapPointer>,
-    /// Approximate number of free blocks in long runs when the page was last written in full.
+    /// Approximate number of free blocks in large extents when the map page was last written in full.
     long: u16,
     marked: u16,
     edits: Vec<Edit>,
-    /// Number of `edits` that are already in the journal, and the number of marked blocks after applying them.
+    /// Number of the page's `edits` that are already in the map's journal, and the number of blocks in use after
+    /// applying them.
     journaled: (u32, u16),
     /// Whether the next checkpoint writes the page in full. Until then it stays in memory and records no further edits.
     needs_full_write: bool,
@@ -72,7 +73,8 @@ pub(crate) struct FreeSpaceMap {
     /// Exclusive end of the device's allocatable area, as a block number.
     end: u64,
     page_blocks: u64,
-    /// Total number of marked blocks. This and the next three fields are sums over all pages.
+    /// Total number of blocks marked as holding data or index pages. This and the next three fields are sums over all
+    /// map pages.
     count: u64,
     edits: usize,
     full_write_pages: usize,
@@ -89,8 +91,8 @@ pub(crate) struct FreeSpaceMap {
     next: u32,
     stored: u32,
     pub(crate) journal: Journal,
-    /// Whether the next checkpoint must rewrite the entire journal, because a journal block is damaged or lies in a
-    /// region being cleared.
+    /// Whether the next checkpoint must rewrite the map's entire journal, because a journal block is damaged or lies in
+    /// a region that compaction is emptying.
     is_journal_damaged: bool,
     /// Progress of the current checkpoint in repeating page states in the journal, so that old journal blocks can be
     /// dropped.
@@ -100,11 +102,13 @@ pub(crate) struct FreeSpaceMap {
 
 #[derive(Clone, Debug)]
 struct RejournalProgress {
-    /// Positions left in one full round of restating all map pages.
+    /// Positions still to visit in the round-robin pass that repeats the full state of each map page in the journal, up
+    /// to one full round. A position modulo the number of pages is a page number.
     pages_left: Range<u64>,
-    /// Value of `Journal::bytes` when the checkpoint started.
+    /// Cumulative size of the map's journal entries (`Journal::bytes`) when the checkpoint started.
     start_bytes: u64,
-    /// Value of `Journal::bytes` at which restating stops. `None` until the new edits have been appended.
+    /// Cumulative journal size (`Journal::bytes`) at which this checkpoint stops repeating the state of map pages in
+    /// the journal. `None` until the new edits have been appended, since their size determines it.
     end_bytes: Option<u64>,
 }
 
@@ -159,8 +163,8 @@ impl FreeSpaceMap {
         self.edit(place, value, if value { 1 } else { -1 })
     }
 
-    /// Unmarks block `place`, which is probably not marked. If its page is not in memory, the count of marked blocks is
-    /// left unchanged.
+    /// Clears the "in use" mark of block `place`, which is probably not set. If its map page is not in memory, the
+    /// count of used blocks is left unchanged.
     pub(crate) fn unmark_if_set(&mut self, place: u64) {
         self.edit(place, false, -i16::from(self.marked.has(place)));
     }
@@ -219,7 +223,7 @@ impl FreeSpaceMap {
         }
     }
 
-    /// Returns the number of edits above which a map page is written in full.
+    /// Returns the number of journaled bit changes above which a map page is rewritten in full instead.
     pub(super) fn edits_max(&self) -> usize {
         (self.page_blocks / MAP_EDITS_PART) as usize
     }
@@ -244,7 +248,7 @@ impl FreeSpaceMap {
     }
 
     /// Returns each map page that may have used blocks, in ascending order, with its number of used blocks and its
-    /// approximate number of free blocks in long runs.
+    /// approximate number of free blocks in large extents.
     pub(crate) fn used(&self) -> impl DoubleEndedIterator<Item = (MapPage, u16, u16)> {
         let long = |page: &Page| page.pointer.map_or(u16::MAX, |_| page.long);
         self.pages.iter().map(move |(at, page)| (*at, page.marked, long(page)))
@@ -282,8 +286,9 @@ impl FreeSpaceMap {
         pages.chain(journal.map(|(at, block)| (at, block.pointer)))
     }
 
-    /// Schedules a rewrite of block `number` of the [homes](FreeSpaceMap::pointers), because one copy is damaged or lies
-    /// in a region being cleared.
+    /// Schedules a rewrite of the map page or journal block `number`, numbered as in
+    /// [`pointers`](FreeSpaceMap::pointers), because one of its two copies is damaged or lies in a region that
+    /// compaction is emptying.
     pub(crate) fn rewrite(&mut self, number: MapPage) {
         if number.0 as usize >= self.pages() {
             self.is_journal_damaged = true;
@@ -475,7 +480,7 @@ impl FreeSpaceMap {
     }
 
     /// Returns the maximum number of map pages that the checkpoint in progress may still write in full, or `None` if it
-    /// has nothing of the map left to write.
+    /// has no part of the free-space map left to write.
     pub(super) fn full_writes_left(&self) -> Option<usize> {
         let left = (self.frozen.len() + self.encoded.len()).min(self.resident.len());
         self.rejournal.as_ref().map(|_| left)
@@ -550,8 +555,9 @@ impl FreeSpaceMap {
         self.journal.add(head, &page.edits[..page.journaled.0 as usize]);
     }
 
-    /// Repeats the state of further map pages in the journal, about one block's worth. All changed pages must already
-    /// be encoded and have locations. Returns `false` once enough has been restated.
+    /// Repeats the full state of further map pages in the journal, about one block's worth, so that old journal blocks
+    /// become obsolete. All changed pages must already be encoded and have locations. Returns `false` once this
+    /// checkpoint has repeated enough.
     pub(crate) fn rejournal_next(&mut self) -> bool {
         let pages = self.pages() as u64;
         let bytes = self.journal.bytes();
@@ -598,6 +604,6 @@ impl FreeSpaceMap {
     }
 }
 
-/// Number of all-free bitmap words that count as a long run in a map page of the default size. Used for the estimate
-/// stored in the journal.
+/// Number of consecutive all-free 64-bit bitmap words that count as a large free extent in a map page of the default
+/// size. Used for the per-page estimate of such free space that the journal stores.
 const LONG_RUN_U64S: u64 = 4;

@@ -35,11 +35,12 @@ use crate::store::format::superblock::SPACE_START;
 use crate::store::index::Effects;
 use crate::store::limits::StoreLimits;
 
-/// Tracks the state of every block on the device: the allocator, the persistent free-space map, and the log's runs.
+/// Tracks the state of every block on the device: the allocator, the persistent free-space map, and the extents
+/// allocated in advance for the log.
 ///
-/// Life cycle of a block: [`SpaceMap::allocate`] allocates it for a batch. [`SpaceMap::apply_effects`] marks it as used when the
-/// batch is durable, and quarantines it when a later batch has superseded it. [`SpaceMap::release_quarantine`] frees it
-/// once no read in flight can refer to it.
+/// Life cycle of a block: [`SpaceMap::allocate`] allocates it for a batch. [`SpaceMap::apply_effects`] marks it as used
+/// when the batch is durable, and quarantines it when a later batch has superseded it. [`SpaceMap::release_quarantine`]
+/// frees it once no read in flight can refer to it.
 #[derive(Debug)]
 pub(crate) struct SpaceMap {
     pub(crate) allocator: Allocator,
@@ -51,9 +52,9 @@ pub(crate) struct SpaceMap {
     last_ahead: LogAhead,
     /// Device location of the next log record. Already allocated.
     next: u64,
-    /// Rest of the log's current run, after `next`. Already allocated.
+    /// Unused rest, after `next`, of the extent that the log is currently filling. Already allocated.
     run: Extent,
-    /// Run in which the log continues when `run` is used up. Already allocated, and never empty.
+    /// Extent in which the log continues when its current one, `run`, is used up. Already allocated, and never empty.
     reserved: Extent,
     run_blocks: u32,
     /// Tracks reads in flight, so that released blocks are not reused before earlier reads complete.
@@ -78,8 +79,8 @@ pub(crate) struct RecoveredSpace {
     pub(crate) map: FreeSpaceMap,
     /// Number of the blocks marked in `map` that hold index pages. The others hold data.
     pub(crate) index_blocks: u64,
-    /// Allocated blocks that are not marked in `map`, excluding those in `ahead`. Unordered, and may contain
-    /// duplicates.
+    /// Blocks that are in use but not marked in `map`, such as checkpoint metadata and log pages, excluding those in
+    /// `ahead`. Unordered, and may contain duplicates.
     pub(crate) allocated: Vec<u64>,
     /// Metadata blocks that the next checkpoint will not use.
     pub(crate) stale: Vec<u64>,
@@ -90,9 +91,9 @@ pub(crate) struct RecoveredSpace {
 }
 
 impl SpaceMap {
-    /// Builds the space state, with the log continuing at `found.ahead`. The log's runs are shortened where blocks are
-    /// already allocated or their map page is not in memory. Returns `None` if the next record's location or the start
-    /// of the reserved run is not free.
+    /// Builds the space state, with the log continuing at `found.ahead`. The two extents reserved for the log are
+    /// shortened where blocks are already allocated or their free-space map page is not in memory. Returns `None` if
+    /// the next record's location or the start of the log's next extent is not free.
     pub(crate) fn new(mut found: RecoveredSpace, limits: &StoreLimits) -> Option<SpaceMap> {
         let ahead = found.ahead;
         let run_blocks = limits.run_blocks;
@@ -182,14 +183,14 @@ impl SpaceMap {
         &mut self.map
     }
 
-    /// Returns the number of free blocks, including the unused parts of the log's runs and blocks whose map page is not
-    /// in memory.
+    /// Returns the number of free blocks, including the unused parts of the extents reserved for the log, and free
+    /// blocks whose map page is not in memory.
     pub(crate) fn free(&self) -> u64 {
         self.allocator.free() + u64::from(self.run.count) + u64::from(self.reserved.count - 1)
     }
 
-    /// Returns the extents allocated to the log in advance: the next record's block, the rest of the current run, and
-    /// the reserved run.
+    /// Returns the extents allocated to the log in advance: the next record's block, the rest of the extent being
+    /// filled, and the extent reserved to follow it.
     pub(crate) fn log_runs(&self) -> [Extent; 3] {
         let next = Extent {
             place: self.next,
@@ -198,14 +199,14 @@ impl SpaceMap {
         [next, self.run, self.reserved]
     }
 
-    /// Returns one past the higher of the two blocks to which the log is committed: the next record's location and the
-    /// start of the reserved run.
+    /// Returns one past the higher of the two blocks that the log has already announced for future records and so
+    /// cannot give up: the next record's location, and the start of the log's next extent.
     pub(crate) fn log_end(&self) -> u64 {
         self.next.max(self.reserved.place) + 1
     }
 
-    /// Releases the blocks of the log's runs from `end` on. Returns `false`, and releases nothing, if the log is
-    /// committed to a block at or after `end`.
+    /// Releases the blocks from `end` on of the extents allocated in advance for the log. Returns `false`, and releases
+    /// nothing, if the log has already announced a block at or after `end` for a future record.
     pub(crate) fn trim_log(&mut self, end: u64) -> bool {
         if self.log_end() > end {
             return false;
@@ -233,8 +234,8 @@ impl SpaceMap {
         }
     }
 
-    /// Allocates up to `want` contiguous blocks for the batch being built, preferring the log's current run. Panics if
-    /// nothing is free, which admission control prevents by keeping a reserve.
+    /// Allocates up to `want` contiguous blocks for the batch being built, preferring the extent that the log is
+    /// currently filling. Panics if nothing is free, which admission control prevents by keeping a reserve.
     pub(crate) fn allocate(&mut self, want: u32) -> Extent {
         if self.run.count == 0 {
             return self.allocate_outside_log(want);
@@ -248,9 +249,9 @@ impl SpaceMap {
         taken
     }
 
-    /// Chooses the location of the log record after the one being built: in the current run while it lasts, otherwise
-    /// at the start of the reserved run. The previous record has announced exactly these options, so that recovery
-    /// knows where to search if the record being built is damaged.
+    /// Chooses the location of the log record after the one being built: in the log's current extent while it lasts,
+    /// otherwise at the start of the extent reserved to follow it. The previous record has announced exactly these
+    /// options, so that recovery knows where to search if the record being built is damaged.
     pub(crate) fn advance(&mut self) -> LogAhead {
         if self.run.count > 0 {
             self.next = self.allocate(1).place;
@@ -272,8 +273,8 @@ impl SpaceMap {
         self.last_ahead
     }
 
-    /// Allocates up to `want` contiguous blocks outside the log's runs if possible, and otherwise from the ends of
-    /// those runs.
+    /// Allocates up to `want` contiguous blocks outside the two extents reserved for the log if possible, and otherwise
+    /// from the ends of those extents.
     pub(crate) fn allocate_outside_log(&mut self, want: u32) -> Extent {
         if let Some(extent) = self.allocator.allocate_run(want) {
             return extent;
@@ -286,12 +287,13 @@ impl SpaceMap {
         take_last(&mut self.run, want)
     }
 
-    /// Whether long free runs are scarce, and therefore currently reserved for long writes.
+    /// Whether large free extents are scarce, and therefore currently reserved for large writes.
     pub(crate) fn reserves_long_runs(&self) -> bool {
         self.allocator.runs_for_small() == RunKind::Short
     }
 
-    /// Allocates up to `want` contiguous blocks for a long write, which may use the long runs reserved for such writes.
+    /// Allocates up to `want` contiguous blocks for a large write, which may use the large free extents reserved for
+    /// such writes.
     pub(crate) fn allocate_long(&mut self, want: u32) -> Extent {
         let run = self.allocator.allocate_open_run(want, RunKind::Any);
         run.unwrap_or_else(|| self.allocate(want))
@@ -325,7 +327,8 @@ impl SpaceMap {
         }
     }
 
-    /// Sets the mark of block `place` to `value`. Returns `false` if the mark is known to have had that value already.
+    /// Marks block `place` in the free-space map as holding data or index pages (`value` is `true`), or clears that
+    /// mark. Returns `false` if the block is known to have been in that state already.
     fn mark(&mut self, place: u64, value: bool) -> bool {
         let is_change = self.map.set(place, value);
         if is_change {
@@ -343,7 +346,8 @@ impl SpaceMap {
         self.reads.end(read);
     }
 
-    /// Applies the `effects` of an index change to the free-space map. Returns the number of data blocks released.
+    /// Applies `effects`, the device blocks that an index change has used and freed, to the free-space map. Returns the
+    /// number of data blocks released.
     pub(crate) fn apply_effects(&mut self, mut effects: Effects) -> u64 {
         let miscounted = effects.miscounted;
         assert!(miscounted.is_none(), "the blocks of {miscounted:?} are miscounted");

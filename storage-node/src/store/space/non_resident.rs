@@ -12,13 +12,13 @@ use crate::store::space::max_tree::MaxTree;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PageSummary {
     pub(crate) free: u16,
-    /// Approximate number of the `free` blocks that are in long runs.
+    /// Approximate number of the `free` blocks that are in large contiguous extents.
     pub(crate) long: u16,
 }
 
 impl PageSummary {
-    /// Returns how many useful blocks loading this page would provide: those in long runs for `RunKind::Any`, and the
-    /// others for `RunKind::Short`.
+    /// Returns the number of useful free blocks that loading this free-space map page would provide: those in large
+    /// extents for `RunKind::Any`, and the others for `RunKind::Short`.
     pub(super) fn benefit(self, runs: RunKind) -> u16 {
         match runs {
             RunKind::Any => self.long,
@@ -27,8 +27,8 @@ impl PageSummary {
     }
 }
 
-/// Blocks of a non-resident map page that are allocated but not marked in the map: the log, leaves, the map itself, and
-/// blocks waiting to be freed.
+/// Blocks that are allocated but not recorded in the free-space map, tracked for a map page that is not in memory. They
+/// hold the log, index leaves or the map itself, or are waiting to be freed.
 #[derive(Clone, Debug, Default)]
 struct BusyBlocks {
     edits: Vec<Edit>,
@@ -40,7 +40,8 @@ struct BusyBlocks {
 pub(super) struct NonResidentPages {
     /// Free block counts of each map page. Zero for pages that are in memory.
     pages: Vec<PageSummary>,
-    /// For each kind of [`RunKind`], the benefit of loading each page. Zero for pages that must not be chosen.
+    /// For each [`RunKind`] of allocation, the number of useful free blocks that loading each map page would provide.
+    /// Zero for pages that must not be chosen.
     offered: [MaxTree; 2],
     busy: BTreeMap<MapPage, BusyBlocks>,
     edits: usize,
@@ -75,8 +76,9 @@ impl NonResidentPages {
         self.long_blocks
     }
 
-    /// Returns the best map page before `end` to load. For long runs, a good early page beats the best later one: the
-    /// start of a hard disk is its fastest part, and the start of a file has been written before.
+    /// Returns the best free-space map page before `end` to load. When large free extents are wanted, a good early page
+    /// beats the best later one: the start of a hard disk is its fastest part, and the start of a file has been written
+    /// before.
     pub(super) fn best(&self, end: MapPage, runs: RunKind) -> Option<MapPage> {
         let tree = &self.offered[runs as usize];
         let most = tree.max(0, end.0);
@@ -84,8 +86,8 @@ impl NonResidentPages {
         tree.first(0, end.0, enough.max(1)).map(MapPage)
     }
 
-    /// Records that a block of the non-resident `page` has entered or left the state "allocated but not marked in the
-    /// map".
+    /// Records that a block of map page `page`, which is not in memory, has started or stopped being allocated without
+    /// being recorded in the free-space map, as log blocks are.
     pub(super) fn edit(&mut self, page: MapPage, edit: Edit) {
         let busy = self.busy.entry(page).or_default();
         self.edits -= busy.edits.len();
@@ -106,7 +108,8 @@ impl NonResidentPages {
         }
     }
 
-    /// Sets the bits of the blocks of `page` that are allocated but not marked in the map. `bits` must be all zero.
+    /// Sets in `bits` the blocks of map page `page` that are allocated but not recorded in the free-space map, such as
+    /// log blocks. `bits` must be all zero.
     pub(super) fn fill_busy(&self, page: MapPage, bits: &mut [u64]) {
         let edits = self.busy.get(&page).into_iter().flat_map(|busy| &busy.edits);
         edits.for_each(|edit| edit.apply(bits));

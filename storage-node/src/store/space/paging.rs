@@ -20,13 +20,16 @@ use crate::store::space::non_resident::PageSummary;
 pub(super) struct Paging {
     /// Number of free blocks that must stay available on resident map pages for the log and checkpoints.
     need: u64,
-    /// Largest number of blocks beyond `need` that an allocation has had to wait for.
+    /// Size in blocks of the largest allocation that has had to wait for a free-space map page to be loaded. Pages in
+    /// memory should have this much free space in addition to `need`.
     extra: u64,
     /// Map pages being read, each with the copy being read (0 or 1) and its expected free block counts.
     loading: BTreeMap<MapPage, (usize, PageSummary)>,
-    /// Value of `Allocator::total_allocated` at which the free blocks of the last page chosen for loading will be used up.
+    /// Value of `Allocator::total_allocated` at which the free blocks of the most recently chosen free-space map page
+    /// will be used up, so that the next page is due to be loaded.
     supplied: u64,
-    /// Last map page examined for eviction. `edits_hand` is the last one selected to be written in full.
+    /// Clock hand for eviction: the free-space map page that was examined last. Likewise, `edits_hand` is the last page
+    /// selected to be written in full.
     hand: MapPage,
     edits_hand: MapPage,
 }
@@ -92,8 +95,9 @@ impl SpaceMap {
         self.map.pages() * MAP_PAGE_MEMORY + bits + self.map.memory() + self.allocator.memory()
     }
 
-    /// Returns the total number of edits above which map pages are loaded just to be written in full. It deliberately
-    /// ignores the current memory limit: if that shrank, batches would stall for minutes.
+    /// Returns the total number of pending free-space map edits above which map pages are loaded just so that a
+    /// checkpoint can write them in full, which retires their edits. It deliberately ignores the current memory limit:
+    /// if that shrank, batches would stall for minutes.
     fn edits_max(&self, limits: &StoreLimits) -> usize {
         limits.map_pages_resident * self.map.edits_max()
     }
@@ -141,8 +145,8 @@ impl SpaceMap {
         false
     }
 
-    /// Chooses a map page to load if resident and loading pages have too few free blocks. The targets are `want` free
-    /// blocks, and `long` blocks in long runs.
+    /// Chooses a free-space map page to load if the pages in memory or being loaded have too few free blocks. The
+    /// targets are `want` free blocks, and `long` blocks in large extents.
     fn page_for_space(&mut self, want: u64, long: u64) -> Option<MapPage> {
         let coming = |of: fn(PageSummary) -> u16| -> u64 {
             let loading = self.paging.loading.values();
@@ -180,8 +184,8 @@ impl SpaceMap {
         Some(page)
     }
 
-    /// Chooses a map page to load so that a checkpoint can write it in full. Candidates that are already in memory are
-    /// only flagged for writing.
+    /// Chooses a free-space map page with many pending edits to load, so that a checkpoint can write it in full and
+    /// retire them. Candidates that are already in memory are only flagged for writing.
     fn page_for_edits(&mut self, limits: &StoreLimits) -> Option<MapPage> {
         let (used, full_writes) = self.map.used_pages();
         if full_writes + self.paging.loading.len() >= limits.map_pages_max() {
@@ -205,8 +209,8 @@ impl SpaceMap {
         }
     }
 
-    /// Evicts the fullest of the next few map pages, provided that resident pages keep `want` free blocks and `long`
-    /// blocks in long runs. Returns whether a page was evicted.
+    /// Evicts the fullest of the next few free-space map pages, provided that the pages left in memory keep `want` free
+    /// blocks and `long` blocks in large extents. Returns whether a page was evicted.
     fn evict(&mut self, want: u64, long: u64) -> bool {
         let resident = self.map.resident();
         let hand = self.paging.hand;
@@ -284,8 +288,8 @@ impl SpaceMap {
         }
     }
 
-    /// Sets the allocation limit to `end`. It lies beyond all used blocks, so its map page can be made resident without
-    /// a read.
+    /// Sets the block number `end` from which nothing may be allocated, because the backing file is not preallocated
+    /// there. `end` lies beyond all used blocks, so its free-space map page can be brought into memory without a read.
     pub(super) fn set_end(&mut self, end: u64) {
         if end < self.end() && !end.is_multiple_of(self.map.page_blocks()) && !self.map.marked().has(end) {
             self.page_in(self.map.page_of(end), None);

@@ -14,7 +14,7 @@ use crate::store::space::SpaceMap;
 pub(super) struct Preallocation {
     /// All blocks before this one are preallocated.
     preallocated_end: u64,
-    /// Number of free blocks that a waiting request needs.
+    /// Number of free blocks that a waiting request needs, which the next preallocation must cover.
     needed: u64,
     /// Time at which to retry preallocation, if the last attempt failed for lack of space.
     retry_at: Option<Time>,
@@ -102,8 +102,9 @@ impl SpaceMap {
         self.prealloc.is_refused() && !was_refused
     }
 
-    /// Releases the parts of the log's runs beyond the preallocated area; they were allocated before its size was
-    /// known. Returns whether the blocks at which the log must continue are preallocated.
+    /// Releases the blocks reserved in advance for the log that lie beyond the preallocated part of the backing file;
+    /// they were reserved before its size was known. Returns whether the blocks at which the log must continue are
+    /// preallocated.
     pub(crate) fn trim_log_to_prealloc(&mut self) -> bool {
         self.trim_log(self.prealloc.preallocated_end)
     }

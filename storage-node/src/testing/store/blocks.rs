@@ -1,4 +1,4 @@
-//! A run-length encoded map of a replica's block states. A discarded chunk is a single run, as it is in the store.
+//! A run-length encoded map of a replica's block states. A discarded chunk is a single extent, as it is in the store.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,11 @@ use cairn_proto::block::{BlockState, Content, Run};
 use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::units::BlockRange;
 
-/// Address of a block: chunk, layer, and block index within the chunk.
+/// Address of a block: its chunk, its layer (the head or snapshot in which it was written), and its index within the
+/// chunk.
 pub type Key = (u32, u32, u32);
 
-/// A run of blocks `start .. end` that all have the same state.
+/// An extent of consecutive blocks `start .. end` that all have the same state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Piece {
     start: u32,
@@ -21,7 +22,8 @@ struct Piece {
 /// same content compare equal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Blocks {
-    /// Runs by chunk and layer. They are sorted, disjoint and of maximal length.
+    /// Extents of blocks with equal state, by chunk and layer (the head or snapshot in which they were written). They
+    /// are sorted, disjoint and of maximal length.
     pieces: BTreeMap<(u32, u32), Vec<Piece>>,
 }
 
@@ -80,7 +82,7 @@ impl Blocks {
         self.pieces.clear();
     }
 
-    /// Iterates over all runs of written blocks, in order.
+    /// Iterates in order over all extents of written blocks. The blocks of one extent have the same state.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.pieces.iter().flat_map(|((chunk, layer), pieces)| {
             pieces.iter().map(|piece| Run {
@@ -92,8 +94,9 @@ impl Blocks {
         })
     }
 
-    /// Returns a copy with each layer mapped to the layer that `into` returns, or omitted for `None`. Where layers
-    /// overlap, the newest version wins.
+    /// Returns a copy in which the blocks of each layer (the writes between two snapshots) are moved to the layer that
+    /// `into` returns, or omitted for `None`. This models deleting snapshots. Where blocks collide, the newest version
+    /// wins.
     pub fn merged(&self, into: impl Fn(Layer) -> Option<Layer>) -> Blocks {
         let mut merged = Blocks::NONE;
         for Run { layer, range, state } in self.runs() {
@@ -129,7 +132,7 @@ impl Blocks {
     }
 }
 
-/// Coalesces adjacent runs with the same state among `pieces[from..to]`.
+/// Coalesces adjacent extents with the same block state among `pieces[from..to]`.
 fn merge(pieces: &mut Vec<Piece>, from: usize, to: usize) {
     for i in (from + 1..to.min(pieces.len())).rev() {
         let before = pieces[i - 1];

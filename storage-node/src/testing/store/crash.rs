@@ -41,8 +41,8 @@ pub struct CrashRun {
     pub span: u32,
     /// Maximum size of a data write, in blocks.
     pub largest: u64,
-    /// Number of random outcomes of each kind to try for a power cut that puts more than [`SUBSETS_MAX`] blocks at
-    /// risk.
+    /// Number of random outcomes of each kind (torn sectors, or a random subset of whole blocks surviving) to test for
+    /// a power cut at which more than [`SUBSETS_MAX`] blocks have non-durable writes.
     pub torn: u32,
     /// Interval, in power cuts, at which the recovery itself is also cut at each of its operations.
     pub nested_every: u64,
@@ -51,7 +51,7 @@ pub struct CrashRun {
     /// Interval, in power cuts, at which the device is audited to check that each allocated block has exactly one
     /// owner.
     pub audit_every: u64,
-    /// If set, power is cut only at the moment with this number, to replay a failure.
+    /// If set, power is cut only at the crash point with this sequence number, to replay a failure.
     pub only: Option<u64>,
 }
 
@@ -81,11 +81,11 @@ pub struct CrashTotals {
     pub nested: u64,
     /// Number of outcomes tested for power cuts during formatting.
     pub formatted: u64,
-    /// Number of blocks moved only to free space for other blocks.
+    /// Number of blocks that compaction moved only to create contiguous free space for other blocks.
     pub moved_for_room: u64,
-    /// Number of writes whose index changes were buffered.
+    /// Number of writes whose index changes the store buffered, instead of updating the index page at once.
     pub buffered: u64,
-    /// Number of background merges of buffered index changes.
+    /// Number of times that the store applied buffered index changes to their index pages in the background.
     pub merges: u64,
 }
 
@@ -111,7 +111,8 @@ impl std::ops::AddAssign for CrashTotals {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CrashFailure {
     pub seed: u64,
-    /// Number of the moment at which power was cut, or `None` if the failure happened without a power cut.
+    /// Sequence number of the crash point at which power was cut, or `None` if the failure happened without a power
+    /// cut.
     pub crash_point: Option<u64>,
     /// Description of the failure.
     pub message: String,
@@ -143,8 +144,8 @@ impl fmt::Display for CrashFailure {
 impl std::error::Error for CrashFailure {}
 
 impl CrashRun {
-    /// Derives the parameters of a run from `seed`. The device, limits and request mix vary by seed, and all are small
-    /// enough that the log wraps, checkpoints are frequent, and many devices fill up.
+    /// Derives the parameters of a crash test from `seed`. The device, limits and request mix vary by seed, and all are
+    /// small enough that the log wraps, checkpoints are frequent, and many devices fill up.
     pub fn from_seed(seed: u64) -> CrashRun {
         let mut prng = Prng::new(seed ^ 0x6372_6173_6865_6473);
         let full = seed.is_multiple_of(3);
@@ -331,8 +332,8 @@ impl CrashRun {
         cuts
     }
 
-    /// On every `audit_every`-th turn, inspects the device offline: each allocated block must have one owner, and all
-    /// data must match the index. An audit costs ten times as much as opening the store.
+    /// If the counter `turn` is a multiple of `audit_every`, inspects the device offline: each allocated block must
+    /// have one owner, and all data must match the index. An audit costs ten times as much as opening the store.
     fn audit(&self, device: &MemoryDevice, turn: u64) -> Result<(), String> {
         if !turn.is_multiple_of(self.audit_every) {
             return Ok(());
@@ -373,10 +374,10 @@ fn settle(rig: &mut Rig, visit: &mut dyn FnMut(CrashPoint) -> Result<(), String>
     }
 }
 
-/// The expected states, recorded during the first run of the workload.
+/// The store content expected after each commit, recorded by running the test workload once without power cuts.
 #[derive(Default)]
 struct ExpectedStates {
-    /// Requests in flight, with their tickets.
+    /// Store requests in flight, each with its ticket (request id).
     open: Vec<(u64, StoreRequest)>,
     /// Expected content of the store after each commit that acknowledged a request, in commit order.
     states: Vec<(u64, Arc<Model>)>,
@@ -389,8 +390,8 @@ impl ExpectedStates {
         self.open.push((ticket, request));
     }
 
-    /// Generates a random background request: clearing regions, compaction, scrub, or a read whose range is then
-    /// compacted if it is fragmented.
+    /// Generates a random background request: moving data to create large free extents, compaction, scrub, or a read
+    /// whose range is then compacted if it is fragmented.
     fn housekeeping(&self, prng: &mut Prng) -> StoreRequest {
         let from = ScrubCursor::START;
         match prng.below(5) {
@@ -490,7 +491,8 @@ impl ExpectedStates {
     }
 }
 
-/// Cuts power at each moment of the workload's second run, and checks what is recovered.
+/// Cuts power at each crash point while the test workload is replayed, and checks the recovered store against the
+/// expected content.
 struct Checker<'a> {
     run: &'a CrashRun,
     expected: &'a ExpectedStates,
@@ -638,12 +640,13 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks a recovery that follows an interrupted one, which would have reached `commit`.
+    /// Checks the store in `rig` after a second recovery, when a power cut has interrupted a first recovery that would
+    /// have reached `commit`.
     ///
-    /// If `reported` is set, the first recovery had finished and may have reported its result. Then only the state of
-    /// `commit` may be found, plus the batch that ended that recovery and those that freed dropped data, which change
-    /// nothing visible. Otherwise its result was never exposed, and the batch that it rejected may be recovered after
-    /// all. See "Power cuts, case by case" in DESIGN.md.
+    /// If `reported` is set, the first recovery had finished and may have reported its result. Then only the content as
+    /// of `commit` may be found; the only later commits allowed are the marker that ends a recovery and those that free
+    /// deleted data, which change nothing visible. Otherwise its result was never exposed, and the incomplete write
+    /// batch that it discarded may be recovered after all. See "Power cuts, case by case" in DESIGN.md.
     fn check_again(&self, rig: &mut Rig, acknowledged: u64, commit: u64, reported: bool) -> Result<(), String> {
         let found = rig.store.recovered_seq().0;
         if found <= commit {

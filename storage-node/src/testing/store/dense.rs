@@ -274,8 +274,9 @@ impl DenseStore {
         self.store.submit(Time::ZERO, Ticket(self.version), request);
     }
 
-    /// Completes the disk operations in flight and collects the store's actions. Replies are collected first, so that
-    /// the next requests share a batch. Returns whether there was any work.
+    /// Runs one step of the simulation: completes the disk operations in flight and collects the store's actions. If
+    /// any request has completed, the store does not start its next commit yet, so that the caller's next requests can
+    /// share it. Returns whether there was any work.
     fn turn(&mut self) -> bool {
         let ops = std::mem::take(&mut self.device.queue);
         let in_flight = self.in_flight;

@@ -35,7 +35,8 @@ pub fn decode_record(bytes: &[u8]) -> Result<(), DecodeError> {
     Record::decode(&mut Reader::new(bytes), DEVICE_BLOCKS_MAX).map(drop)
 }
 
-/// Decodes an entry of a checkpoint's directory.
+/// Decodes an entry of a checkpoint's directory, the on-disk root structure that lists the store's replicas and index
+/// parts.
 pub fn decode_entry(bytes: &[u8]) -> Result<(), DecodeError> {
     directory::decode_entry(&mut Reader::new(bytes), DEVICE_BLOCKS_MAX).map(drop)
 }

@@ -30,9 +30,9 @@ pub enum Kind {
     Superblock,
     /// The header of a checkpoint.
     Checkpoint,
-    /// All pages of the log record of one batch.
+    /// All pages of the log record that describes one commit (a batch of writes).
     Record,
-    /// A block of a checkpoint's directory.
+    /// A block of a checkpoint's directory, the root structure that lists the store's replicas and index parts.
     Directory,
     /// A page of the index or of the free-space map, which other structures reference by its CRC.
     Page,
@@ -344,7 +344,8 @@ pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
     true
 }
 
-/// Lists and reads all data visible in `view`. With `None`, does so for the blocks that were written in each view.
+/// Lists and reads all data visible in `view` (the volume's head or a snapshot), including data inherited from older
+/// snapshots. With `None`, covers every view, but only the blocks that were written in it.
 fn read_listed(rig: &mut Rig, view: Option<Layer>) {
     let mut from = Some(Cursor {
         layer: view.unwrap_or_default(),

@@ -14,21 +14,23 @@ use super::content::{GROUP, content};
 use super::rig::Rig;
 use crate::store::api::{Note, NoteSubject, StoreReply, StoreRequest, WriteContent};
 
-/// Reference model of the store's content for the test group: its replica, seal, notes, view table and blocks.
+/// Reference model of what a store should hold for the group used in tests: its replica, fencing generation, small
+/// metadata records, snapshot table and blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Model {
     /// The replica's epoch and role, if there is one.
     pub replica: Option<(Epoch, u8)>,
-    /// The highest generation sealed; zero if none.
+    /// The highest writer generation stored for fencing off older writers (the volume's seal), or zero if there is
+    /// none.
     pub seal: u32,
     /// The stored notes (small metadata records) about the cluster, the volume and the group.
     pub notes: BTreeMap<NoteSubject, Note>,
     /// The volume's table of views (head and snapshots).
     pub table: Option<StampedTable>,
-    /// Version through which the replica is marked as synced.
+    /// Write version up to which the replica is recorded as having every write.
     pub synced_through: Version,
-    /// States of all blocks ever written, each under the view in which it was written. Checksums stand in for the
-    /// content.
+    /// States of all blocks ever written, each keyed by the head or snapshot in which it was written. Checksums stand
+    /// in for the content.
     pub blocks: Blocks,
 }
 
@@ -109,7 +111,8 @@ impl Model {
         }
     }
 
-    /// Applies a request that changes the seal, the replica, the notes or the view table.
+    /// Applies a request that changes the model's metadata rather than its blocks: the fencing generation, the
+    /// replica's existence or role, the small metadata records, or the snapshot table.
     fn apply_to_root(&mut self, request: &StoreRequest) {
         match request {
             StoreRequest::Seal { volume, generation } if *volume == GROUP.volume => {
@@ -209,8 +212,8 @@ impl Model {
     }
 }
 
-/// Lists and reads the blocks with versions above `above`. Covers all blocks visible in `view`, or, with `None`, each
-/// block in the view in which it was written.
+/// Lists and reads the store's blocks with write versions above `above`. Covers all blocks visible in `view` (the
+/// volume's head or a snapshot). With `None`, covers every view, but only the blocks that were written in it.
 pub fn list(rig: &mut Rig, view: Option<Layer>, above: Version) -> Result<Blocks, String> {
     let mut found = Blocks::NONE;
     let born_only = view.is_none();

@@ -20,11 +20,11 @@ pub struct Rig {
     pub now: Time,
     /// Random generator that chooses which disk operation completes next.
     pub prng: Prng,
-    /// The store's replies that have not been taken yet, by ticket.
+    /// The store's replies that the test has not taken yet, by ticket (request id).
     pub replies: BTreeMap<u64, StoreReply>,
-    /// Tickets in the order in which the store replied to them.
+    /// Tickets (request ids) in the order in which the store replied to them.
     reply_order: Vec<u64>,
-    /// The last ticket that was used.
+    /// Ticket (request id) of the most recently submitted request. It is incremented before each use.
     pub next_ticket: u64,
     /// Number of device blocks for which the simulated file system has space. Matters only if the store preallocates
     /// space incrementally.
@@ -40,9 +40,9 @@ pub struct Rig {
 /// A captured state at which a test can cut the power.
 #[derive(Clone, Debug)]
 pub struct CrashPoint {
-    /// Copy of the device at that moment.
+    /// Copy of the in-memory device as it was at this crash point.
     pub device: MemoryDevice,
-    /// Highest commit acknowledged up to that moment.
+    /// Highest commit number that the store had acknowledged at this crash point.
     pub acknowledged: u64,
     /// Whether the store had finished opening.
     pub is_open: bool,
@@ -101,8 +101,8 @@ impl Rig {
         Rig::begin(device, limits, seed, None, u64::MAX)
     }
 
-    /// Like `opening`, but also captures every moment at which power could be cut. Collect them with
-    /// [`Rig::take_crash_points`].
+    /// Creates a rig whose store has just started to open `device`, and that captures every crash point (a state at
+    /// which power could be cut). Collect them with [`Rig::take_crash_points`].
     pub fn opening_watched(device: MemoryDevice, limits: StoreLimits, seed: u64) -> Rig {
         Rig::begin(device, limits, seed, Some(CrashPoints::default()), u64::MAX)
     }
@@ -184,7 +184,8 @@ impl Rig {
         }
     }
 
-    /// Captures the current moment, unless a power cut now would be indistinguishable from one at the previous moment.
+    /// Saves the current device state as a crash point, unless a power cut now would be indistinguishable from one at
+    /// the previous crash point.
     fn capture_crash_point(&mut self) {
         let Some(moments) = &mut self.crash_points else { return };
         let is_open = self.store.state() == StoreState::Open;
@@ -198,7 +199,7 @@ impl Rig {
         }
     }
 
-    /// Returns the power cut moments captured since the previous call.
+    /// Returns the crash points (device states at which a test can cut the power) captured since the previous call.
     pub fn take_crash_points(&mut self) -> Vec<CrashPoint> {
         self.crash_points
             .as_mut()
@@ -219,12 +220,14 @@ impl Rig {
         self.step_with(|_| None)
     }
 
-    /// Like `step`, but injects the fault that `fault` returns for the chosen operation, if any.
+    /// Completes one randomly chosen disk operation, injecting the fault that `fault` returns for it, if any. Returns
+    /// `false` if none is in flight.
     pub fn step_with(&mut self, fault: impl Fn(&DiskOp) -> Option<Fault>) -> bool {
         self.step_among(|_| true, fault)
     }
 
-    /// Like `step_with`, but chooses only among the operations that satisfy `may`.
+    /// Completes one disk operation, chosen at random among those that satisfy `may`, and injects the fault that
+    /// `fault` returns for it, if any. Returns `false` if there is no such operation.
     pub fn step_among(&mut self, may: impl Fn(&DiskOp) -> bool, fault: impl Fn(&DiskOp) -> Option<Fault>) -> bool {
         self.wait_while_opening();
         let count = self.device.in_flight().filter(|op| may(op)).count() as u64;
@@ -268,8 +271,9 @@ impl Rig {
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
     }
 
-    /// Whether the store counts `blocks` data blocks, both for the device and for the replica. Each buffered index
-    /// change may add one to the count.
+    /// Whether the store counts `blocks` data blocks, both for the device and for the replica. The count may be too
+    /// high by one for each buffered index change, because the overwritten block is freed only when that change is
+    /// applied.
     pub fn counts_data(&self, blocks: u64) -> bool {
         let data = self.store.space().data;
         let replica = self.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);

@@ -17,13 +17,15 @@ impl Model {
         self.table.as_ref().map_or(ViewTable::first(), |held| &held.table)
     }
 
-    /// Returns all blocks visible in `view`, including inherited ones, keyed under that view's layer.
+    /// Returns all blocks visible in `view` (the volume's head or a snapshot), including those inherited from older
+    /// snapshots, all keyed by `view`.
     pub fn visible_blocks(&self, view: Layer) -> Blocks {
         self.blocks
             .merged(|layer| self.views().path(view).any(|on_path| on_path == layer).then_some(view))
     }
 
-    /// Whether `request` names a view that does not exist, or carries a version that belongs to another view.
+    /// Whether `request` is inconsistent with the model's table of views (the volume's head and snapshots): it names a
+    /// view that does not exist, or carries a write version that belongs to another view.
     pub fn is_of_other_table(&self, request: &StoreRequest) -> bool {
         let (StoreRequest::Write { layer, .. }
         | StoreRequest::Copy { layer, .. }
@@ -37,8 +39,8 @@ impl Model {
         self.views().view(*layer).is_none() || request.versions().any(is_foreign)
     }
 
-    /// Checks that each view shows the blocks written in it and its ancestors, lists its changes correctly, and has
-    /// correct usage counts.
+    /// Checks each view (head or snapshot) of the store against the model: it must show the blocks written in it and in
+    /// its ancestors, list its changed blocks correctly, and have correct usage counts.
     pub(super) fn check_views(&self, rig: &mut Rig) -> Result<(), String> {
         let table = self.views();
         for view in table.views().iter().map(|view| view.layer) {

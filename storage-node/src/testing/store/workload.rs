@@ -22,7 +22,7 @@ pub struct Workload {
     pub seq: u64,
     /// The generation of the next versions.
     pub generation: u32,
-    /// View that the next request targets, in a volume with snapshots.
+    /// The head or snapshot that the next request targets. `None` in a workload without snapshots.
     view: Option<View>,
     /// Number of blocks at the start of each chunk to which data is written.
     pub span: u32,
@@ -138,7 +138,8 @@ impl Workload {
         }
     }
 
-    /// Generates a note of varying length. Most notes are newer than the preceding ones, and no two have the same age.
+    /// Generates a note (a small opaque metadata record for the store) of varying length. Most notes have a newer
+    /// revision than the preceding ones, and no two have the same.
     fn note(&self) -> Note {
         Note {
             incarnation: ClusterIncarnation(self.seq / 16 + self.seq % 2),
@@ -190,7 +191,8 @@ impl Workload {
     }
 }
 
-/// Chooses the range of a hole: usually `at`, but sometimes a whole chunk or whole index pages.
+/// Chooses the block range for a request that zeroes or discards blocks: usually `at`, but sometimes a whole chunk or
+/// whole index pages.
 fn hole_range(prng: &mut Prng, at: BlockRange) -> BlockRange {
     match prng.below(4) {
         0 => BlockRange::full_chunk(at.chunk()),

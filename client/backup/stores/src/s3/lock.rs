@@ -13,15 +13,16 @@ use crate::link::Transfer;
 
 const MODE: &str = "COMPLIANCE";
 
-/// Returns the expiry time for a retention lock set at `now`. The value is constant for a week, so all movers agree on
-/// it without shared state.
+/// Returns the expiry time, in Unix milliseconds, for a retention lock of duration `lock` set at `now`. The value is
+/// constant for a week, so all backup workers (movers) agree on it without shared state.
 pub(crate) fn locked_until_unix_ms(now: SystemTime, lock: Duration) -> u64 {
     let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     ((now_s + 1).next_multiple_of(LOCK_PERIOD.as_secs()) + (LOCK_MARGIN + lock).as_secs()) * 1000
 }
 
-/// Returns the headers with which a put locks its own object. A put at the very end of a week gets the next week's
-/// expiry, because that week's lock extension may run before any catalog references the object.
+/// Returns the S3 Object Lock headers for a put; none if `lock` is `None`. A put in the last hour of a weekly lock
+/// period gets the next period's expiry. Otherwise that period's lock extension, which covers only the objects of
+/// committed backups, could miss the object.
 pub(super) fn headers(lock: Option<Duration>) -> AttemptResult<HeaderMap> {
     let mut headers = HeaderMap::new();
     if let Some(lock) = lock {

@@ -171,8 +171,9 @@ impl OpenStore {
         pick(&self.list(place, Some(&wanted.volume)).await?, wanted).cloned()
     }
 
-    /// Prints the result of a directly executed operation in the format used for cluster jobs. If `verdict` is an
-    /// error, returns it with any further damage as hints.
+    /// Prints the result of a verify or sweep (garbage collection) that this command ran directly on the backup store,
+    /// in the format used for jobs run by the cluster. If `verdict` is an error, returns that error instead, with the
+    /// remaining damage listed in `report` added as hints.
     fn report(
         &self,
         json: bool,

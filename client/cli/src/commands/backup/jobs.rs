@@ -184,8 +184,9 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
     }
 }
 
-/// Waits up to `JOB_QUIET_BOUND` for the mover to detach the restored volume `name`. The mover detaches just after the
-/// job ends, and a script's next command must find the volume unattached.
+/// Waits up to `JOB_QUIET_BOUND` for the mover (the process that ran the restore job) to detach the restored volume
+/// `name`. The mover detaches only just after the job ends, so without this wait a script's next command could find the
+/// volume still attached.
 async fn wait_for_detach(meta: &MetaClient, name: &str) {
     let began = Instant::now();
     let is_held = |volume: Volume| volume.attachment.is_some_and(|it| it.command);

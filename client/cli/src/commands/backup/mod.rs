@@ -227,8 +227,8 @@ fn map_error<'a>(meta: &'a MetaClient, doing: &'a str) -> impl Fn(ClientError) -
     move |error| failed(meta, doing.to_string(), &error)
 }
 
-/// Returns a copy of `meta` with the longer `STORE_DEADLINE`, for requests that wait for a mover to read the backup
-/// store.
+/// Returns a copy of the metadata client `meta` with the longer timeout `STORE_DEADLINE`, for requests whose response
+/// must wait until a mover (the process that runs backup jobs) has read the backup store.
 fn with_store_deadline(meta: &MetaClient) -> MetaClient {
     meta.clone().with_deadline(STORE_DEADLINE)
 }

@@ -64,7 +64,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Selects the backup `wanted` from `all`, or the volume's newest backup if no backup name is given. Fails rather than
-/// guessing if several backup series (different volumes with the same name) match.
+/// guessing if the store has matching backups of several different volumes that had the same name.
 pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Result<&'a StoredBackup, Failure> {
     let volume = &wanted.volume;
     let name = wanted.name.as_deref().unwrap_or(LATEST);
@@ -123,8 +123,8 @@ fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
     Some(Failure::new(FailureKind::Damaged, message).hint("--as-of TIME reads what the store had before."))
 }
 
-/// Prints the list of backups, then returns an error if any backup series was unreadable and is therefore missing from
-/// the list.
+/// Prints the list of backups, then returns an error if any series (the set of backups of one volume) was unreadable
+/// and is therefore missing from the list.
 pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Failure> {
     output::show(json, &Json(all), || match all.backups.is_empty() {
         true if all.unreadable.is_empty() => NO_BACKUP.to_string(),

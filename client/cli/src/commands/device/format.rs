@@ -94,8 +94,8 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     })
 }
 
-/// Rejects `--config` and `--meta`, which this command does not use. A user who passes them intends a specific cluster,
-/// but the device could end up formatted for a different one.
+/// Rejects the global options `--config` and `--meta`, which `cairn device format` does not use. A user who passes them
+/// expects the device to be formatted for that cluster, so silently ignoring them could format it for a different one.
 fn refuse_cluster(global: &Global) -> Result<(), Failure> {
     let given = [
         ("--config", global.config.is_some()),
@@ -115,8 +115,9 @@ fn failure(error: NodeError) -> Failure {
     }
 }
 
-/// Checks that the user has explicitly named the data to be erased, with `--wipe`, with `--wipe-foreign` or at a
-/// prompt. `prompt_user` prompts the user, and returns `None` if no prompt is possible.
+/// Checks that the user has explicitly identified the device whose data (`loss`) formatting will erase: with `--wipe`,
+/// with `--wipe-foreign` or at a prompt. `read_reply` shows a prompt and returns the user's reply, or `None` if
+/// prompting is not possible.
 fn check_consent(
     args: &FormatDevice,
     loss: &ExistingContent,

@@ -150,8 +150,8 @@ fn name(device: &Device) -> String {
     format!("device {:.8} of node {}", device.uuid, device.node)
 }
 
-/// Prints a preview of what would become unavailable without `device`, and returns the confirmation prompt for the
-/// action `verb`.
+/// Prints a preview of the volumes that would become unavailable without `device`, and returns the confirmation prompt
+/// for the action `verb`, such as "Drain" or "Remove".
 fn prepare(global: &Global, verb: &str, device: &Device) -> Result<String, Failure> {
     let request = ExplainStopRequest {
         device: Some(device.uuid.clone()),

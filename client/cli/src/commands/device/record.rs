@@ -30,8 +30,8 @@ pub(super) struct Record {
     pub(super) cluster_id: Option<String>,
     pub(super) cluster_incarnation: Option<u64>,
     pub(super) uuid: Option<String>,
-    /// Id that identifies one formatting of the device. Emitted as a string, because JSON parsers that use
-    /// floating-point numbers would round it.
+    /// Id that changes each time the device is formatted. Emitted as a string, because JSON parsers that use
+    /// floating-point numbers would round a 64-bit integer.
     pub(super) incarnation: Option<String>,
     pub(super) format: Option<u16>,
     pub(super) feature_level: Option<u32>,
@@ -134,8 +134,8 @@ pub(super) struct ReplicaRecord {
     pub(super) epoch: u64,
     pub(super) configuration: Option<ConfigRecord>,
     pub(super) data_bytes: u64,
-    /// Average number of extents per chunk that has data, as a measure of fragmentation: 1 is ideal. `null` if the
-    /// replica has no data.
+    /// Average number of extents (contiguous block ranges on the device) per non-empty 64 MiB chunk, as a measure of
+    /// fragmentation: 1 is ideal. `null` if the replica has no data.
     pub(super) extents_per_chunk: Option<f64>,
     pub(super) layers: Vec<LayerRecord>,
 }

@@ -84,8 +84,8 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     )
 }
 
-/// Fails if the cluster still has a metadata leader, because starting a recovery server would permanently stop the
-/// running servers.
+/// Fails if the cluster still has a metadata leader. Recovery creates a new metadata server that supersedes the old
+/// ones, so starting it would permanently stop servers that still work.
 fn check_no_leader(credential: &Credential) -> Result<(), Failure> {
     let status = block_on(
         context::client_of(credential)

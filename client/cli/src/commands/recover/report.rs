@@ -1,5 +1,5 @@
-//! Formats the progress of a metadata recovery, and resolves the volumes and devices that the operator names against
-//! it.
+//! Formats the status report of a metadata recovery, and resolves volume and device arguments from the command line to
+//! the ids listed in that report.
 
 use cairn_api::admin;
 use cairn_api::admin::RecoveredState;

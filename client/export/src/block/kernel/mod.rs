@@ -24,7 +24,8 @@ use crate::AttachError;
 use crate::limits::{BLOCK_LOOK_PAUSE, BLOCK_SOCKET_BYTES};
 use crate::nbd::protocol::export_flag::{HAS_FLAGS, READ_ONLY, SEND_TRIM, SEND_WRITE_ZEROES};
 
-/// Prefix of the guest name in a device's sysfs identifier. The udev rule matches on this prefix.
+/// Prefix of the identifier that each Cairn block device carries in sysfs; the device's unique guest name follows it.
+/// Cairn's udev rule recognizes the devices by this prefix.
 const MARK: &str = "cairn-";
 const SECTOR_BYTES: u64 = 512;
 
@@ -98,13 +99,14 @@ pub(super) fn size(device: &Device) -> io::Result<u64> {
     Ok(sectors.trim().parse::<u64>().map_err(io::Error::other)? * SECTOR_BYTES)
 }
 
-/// Returns whether the kernel device at `device.path` still carries the guest name of `device`, as paths are reused
-/// (B2).
+/// Returns whether the kernel device at `device.path` is still `device`, by comparing its unique identifier
+/// (`device.guest`) in sysfs. Needed because the kernel reuses `/dev` paths (B2).
 pub(super) fn is_ours(device: &Device) -> io::Result<bool> {
     Ok(guest_at(&device.path)?.is_some_and(|guest| guest == device.guest))
 }
 
-/// Returns the paths of all Cairn block devices on this host, from any export, keyed by guest name.
+/// Returns the paths of all Cairn block devices on this host, from any export, keyed by each device's unique guest name
+/// (`Device::guest`).
 pub(super) fn paths_by_guest() -> io::Result<BTreeMap<String, PathBuf>> {
     let mut paths = BTreeMap::new();
     for entry in fs::read_dir("/sys/block")? {

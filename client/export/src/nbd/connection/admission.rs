@@ -1,8 +1,8 @@
-//! Authentication of NBD connections: how a connection obtains and loses its [`Authorization`], the set of volumes that it may
-//! open.
+//! Authentication of NBD connections: how a connection obtains and loses its [`Authorization`], the set of volumes that
+//! it may open.
 //!
-//! A connection without a pass is an *unauthenticated peer*. Such peers are subject to [`cairn_trust::limits`] and do
-//! not count against the limit for authorized connections.
+//! A connection without an authorization is an *unauthenticated peer*. Such peers are subject to
+//! [`cairn_trust::limits`] and do not count against the limit for authorized connections.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, io};
@@ -45,7 +45,8 @@ impl PeerOrigin {
         }
     }
 
-    /// Returns the IP address under which an unauthenticated peer is counted. All local users share one address.
+    /// Returns the IP address under which an unauthenticated peer counts against the per-address connection limit. All
+    /// local users share one address.
     fn address(self) -> IpAddr {
         match self {
             PeerOrigin::User(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -63,12 +64,13 @@ impl fmt::Display for PeerOrigin {
     }
 }
 
-/// Admission state shared by all NBD connections of an export.
+/// State shared by all NBD connections of an export for enforcing its limits on connections and TLS handshakes.
 #[derive(Default)]
 pub(crate) struct Admission {
     /// Connections that have not authenticated. All of them run on the first I/O thread.
     pending: PendingConnections<Address>,
-    /// Slots of the authorized connections, which may have moved to other threads.
+    /// Counts the authorized connections against the connection limits. These connections may have moved to other I/O
+    /// threads.
     pub(super) slots: ConnectionSlots,
     /// Number of TLS handshake steps in the current event loop iteration, and the start time of that iteration.
     tls_steps: (u32, Time),
@@ -162,8 +164,8 @@ impl Connection {
         self.export.admission().pending.remove(&cx.address());
     }
 
-    /// Grants `authorization` to the connection. If `authorization` is an error or a connection limit is reached, all further options are
-    /// rejected with the error message.
+    /// Grants the connection the authorization in `pass`. If `pass` is an error or a connection limit is reached, all
+    /// further NBD handshake options are rejected with the error message.
     fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Authorization, String>) {
         match pass.and_then(|pass| self.acquire_slot(&pass).map(|()| pass)) {
             Ok(pass) => {

@@ -51,8 +51,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the handshake state machine. Panics after the handshake, which is safe for metadata callbacks: the
-    /// handshake waits for each response, so none arrives late.
+    /// Returns the NBD handshake state machine. Panics if the handshake is over. Handlers of metadata responses may
+    /// call this safely, because the handshake cannot end while such a response is outstanding.
     pub(super) fn handshake(&mut self) -> &mut Handshake {
         match &mut self.stage {
             Stage::Handshake(handshake) => handshake,
@@ -60,7 +60,8 @@ impl Connection {
         }
     }
 
-    /// Stores the volume or snapshot that the export name refers to. Returns whether this export serves it.
+    /// Resolves the NBD export name `export` to a volume or snapshot name, and stores it in `self.name` if this server
+    /// is configured to serve it. Returns whether it is.
     fn select(&mut self, export: &str) -> bool {
         let name = Some(split_name(export).0).filter(|name| !name.is_empty());
         let name = name.or_else(|| self.export.config.default_export.clone());
@@ -80,8 +81,9 @@ impl Connection {
         self.handshake().supply_exports(names);
     }
 
-    /// Passes the dirty bitmaps to the handshake: one for each snapshot or bookmark that the disk descends from. If the
-    /// metadata servers did not respond the list is empty, because the client must still get `base:allocation`.
+    /// Passes the available dirty bitmaps to the NBD handshake: one for each snapshot or bookmark (record of a deleted
+    /// snapshot) that the disk descends from. If the metadata servers did not respond, passes an empty list instead of
+    /// failing, so that the client still gets the `base:allocation` context.
     pub(super) fn handle_bitmap_list(&mut self, result: Result<Bases, MetaError>) {
         if let Err(error @ MetaError::Unreachable(_)) = &result {
             tracing::warn!(export = self.name, "an NBD client gets no dirty bitmaps: {error}");
@@ -203,8 +205,9 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// Returns whether this is a TCP client with a guest ID. Each connection of such a client claims the volume
-    /// separately (D4).
+    /// Returns whether this is a TCP client that has identified its guest with an export name `VOLUME:ID`. Each
+    /// connection of such a client claims ownership of the volume separately, so that delayed writes on an older
+    /// connection are fenced (D4).
     pub(super) fn is_remote(&self) -> bool {
         self.id.is_some() && matches!(self.caller, PeerOrigin::Tcp(_))
     }

@@ -15,7 +15,7 @@ use crate::nbd::protocol::{self, ExportInfo, Negotiated, Transmission, Transmiss
 use crate::shared::{ExportState, claim_mode, split_name};
 use crate::takeover::{self, Client, NbdClient, PassedConnection};
 
-/// Starts serving an NBD connection received from the old process.
+/// Starts serving an NBD connection inherited from the previous export process during a live restart.
 pub(crate) fn adopt(
     cx: &mut Context<'_>,
     export: &Arc<ExportState>,
@@ -56,8 +56,8 @@ pub(crate) fn adopt(
 }
 
 impl Connection {
-    /// Opens the volume of a connection received in a take-over. Fails if this process's configuration no longer allows
-    /// the client to use it.
+    /// Opens the volume of a connection inherited from the previous export process. Fails if this process's
+    /// configuration no longer allows the client to use the volume.
     pub(super) fn open_adopted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some((state, volume)) = self.adopted.as_ref().zip(self.description.clone()) else {
             return Ok(());
@@ -99,7 +99,9 @@ impl Connection {
         self.stage = Stage::Transmission(Box::new(transmission));
     }
 
-    /// Notifies the take-over that this connection is quiescent, once its last in-flight request has been answered.
+    /// While the volume is being handed over to a new export process, reports that this connection is quiescent, and
+    /// offers its socket for transfer unless it uses TLS. Does nothing until the last in-flight request has been
+    /// answered.
     pub(super) fn notify_quiescent(&mut self, cx: &Context<'_>) {
         let is_quiet = !self.is_claiming && self.channel.has_sent(&self.outbox);
         let (Stage::Transmission(transmission), true) = (&mut self.stage, is_quiet) else {

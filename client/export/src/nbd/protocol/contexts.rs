@@ -9,12 +9,13 @@ use super::limits::CONTEXTS_MAX;
 use super::options::MetaContextRequest;
 use super::wire::{BASE_ALLOCATION, DIRTY_BITMAP_PREFIX, STATE_DIRTY, STATE_HOLE, STATE_ZERO};
 
-/// An NBD dirty bitmap: a snapshot or bookmark relative to which an export can list its changed blocks.
+/// An NBD dirty bitmap: a snapshot, or a bookmark (the record of a deleted snapshot), relative to which an export can
+/// list its changed blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bitmap {
     /// The `NAME` in `qemu:dirty-bitmap:NAME`.
     pub name: String,
-    /// Version at which the snapshot or bookmark was taken (its cut). Blocks with a higher version are dirty.
+    /// The last write version that the bitmap's base snapshot includes. Blocks with a higher version are dirty.
     pub above: Version,
 }
 
@@ -24,8 +25,8 @@ pub struct Bitmap {
 pub enum Context {
     /// The `base:allocation` context, which reports holes.
     Allocation,
-    /// The `qemu:dirty-bitmap:NAME` context (see QEMU's `docs/interop/nbd.rst`), with the version at which snapshot or
-    /// bookmark `NAME` was taken.
+    /// The `qemu:dirty-bitmap:NAME` context (see QEMU's `docs/interop/nbd.rst`), which reports the blocks changed since
+    /// snapshot `NAME`. Holds the last write version that this snapshot includes.
     Dirty(Version),
 }
 
@@ -65,7 +66,8 @@ impl ContextRequest {
         }
     }
 
-    /// Returns whether the response depends on the export's snapshots and bookmarks.
+    /// Returns whether the request may match a `qemu:dirty-bitmap:` context, so that the export's dirty bitmaps must be
+    /// looked up before responding.
     pub(super) fn needs_bitmaps(&self) -> bool {
         self.matches(DIRTY_BITMAP_PREFIX) || self.queries.iter().any(|query| query.starts_with(DIRTY_BITMAP_PREFIX))
     }

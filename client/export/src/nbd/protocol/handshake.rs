@@ -73,7 +73,7 @@ pub enum CloseReason {
     /// The client set unknown handshake flags.
     #[error("the client set unknown handshake flags ({0:#x})")]
     BadClientFlags(u32),
-    /// An option exceeds even the length that the server is willing to skip.
+    /// A handshake option is too long even to be read and discarded (over `OPTION_SKIP_BYTES_MAX`).
     #[error("{what} of {length} bytes is too long")]
     TooLong {
         /// Description of the oversized item, for the error message.
@@ -121,7 +121,8 @@ pub enum HandshakeAction {
     StartTls,
     /// Send the queued output, then close the connection.
     Close(CloseReason),
-    /// The handshake is complete. [`Handshake::into_rest`] returns any bytes received after it.
+    /// The handshake is complete, and the NBD transmission phase begins. [`Handshake::into_rest`] returns any bytes
+    /// received after the handshake.
     Transmission(Negotiated),
 }
 

@@ -6,7 +6,8 @@ use cairn_proto::limits::{BLOCK_BYTES, VOLUME_NAME_BYTES_MAX};
 
 /// Maximum size in bytes of a handshake option's data that is parsed. A longer option is skipped and rejected.
 pub const OPTION_BYTES_MAX: u32 = 16 << 10;
-/// Maximum size in bytes of a handshake option's data that is skipped. A longer option closes the connection.
+/// Maximum size in bytes of an oversized handshake option's data that the server reads and discards in order to reject
+/// the option. A longer option closes the connection.
 pub const OPTION_SKIP_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of options in one handshake.
 pub const OPTIONS_MAX: u32 = 4096;

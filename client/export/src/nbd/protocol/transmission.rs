@@ -72,7 +72,7 @@ enum State {
         cookie: u64,
         refused: RequestError,
     },
-    /// Reading is suspended because the socket may be passed to another process.
+    /// Reading is suspended because the socket may be passed to a new export process during a live restart.
     Parked,
     Ended,
 }
@@ -98,7 +98,8 @@ pub struct Transmission {
     bytes_in_flight: u64,
     replier: ReplyEncoder,
     outbox: Outbox,
-    /// Range in bytes that is currently examined for a single-extent (`REQ_ONE`) block status request.
+    /// Number of bytes of the volume that the next single-extent (`REQ_ONE`) block status request examines at most.
+    /// Adapted to the lengths of recently found extents.
     status_window: u32,
     /// Operations for block status requests that still have to query their next metadata context.
     follow_ups: Vec<(RequestToken, VolumeOp)>,
@@ -219,8 +220,8 @@ impl Transmission {
         self.bytes_in_flight -= self.pending.remove(token.0).cost;
     }
 
-    /// Returns a further operation needed by a block status request with several contexts. Pass its result to
-    /// [`complete`](Self::complete) as well.
+    /// Returns the next volume operation for a block status request that has not yet been answered for all selected NBD
+    /// metadata contexts, which need one operation each. Pass its result to [`complete`](Self::complete) as well.
     pub fn next_follow_up(&mut self) -> Option<(RequestToken, VolumeOp)> {
         self.follow_ups.pop()
     }
@@ -238,8 +239,9 @@ impl Transmission {
         }
     }
 
-    /// If the connection is idle and between two requests, stops reading until the pause ends and returns the unparsed
-    /// input, to be passed as `rest` to [new](Self::new). Otherwise returns `None`.
+    /// Prepares to pass the socket to another process. If the connection is idle and between two requests, stops
+    /// reading until `set_paused(false)` is called, and returns the unparsed input, to be passed as `rest` to
+    /// [new](Self::new). Otherwise returns `None`.
     pub fn park(&mut self) -> Option<Vec<u8>> {
         (self.is_idle() && matches!(self.state, State::Header | State::Parked)).then(|| {
             self.state = State::Parked;
@@ -334,8 +336,9 @@ impl Transmission {
         }
     }
 
-    /// Discards the received part of a rejected write's payload. This needs no capacity, so it happens on receipt and
-    /// not in `next_input`, which back-pressure may delay until the input buffer is full.
+    /// Discards the received part of a rejected write's payload. Discarding needs no memory, so it is done as soon as
+    /// bytes arrive. Doing it in `next_input` could stall the connection, because back-pressure may delay that call
+    /// until the input buffer is full.
     fn drain(&mut self) {
         let State::Drain {
             remaining,

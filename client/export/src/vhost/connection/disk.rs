@@ -25,18 +25,18 @@ pub(super) enum DiskState {
     Gone,
 }
 
-/// State of the guest's session with the fencing layer. A session survives VM pauses and device resets, so those do not
-/// need the metadata servers.
+/// State of the guest's session with the fencing layer, which decides which guest owns the volume. A session survives
+/// VM pauses and device resets, so those do not need the metadata servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Session {
     None,
     /// The session starts as soon as the volume is open. Holds the position at which the virtqueues started.
     Requested(Option<RingPosition>),
-    /// The export's own one-byte read, which claims the volume, is in flight.
+    /// The export's own one-byte read, which claims ownership of the volume for the guest, is in flight.
     Claiming,
     Serving,
-    /// The session has ended for a live migration. The hypervisor waits until the metadata servers have recorded the
-    /// handover, or until this deadline.
+    /// The guest has given up the volume as the source of a live migration. The hypervisor is kept waiting until the
+    /// metadata servers have recorded the final virtqueue positions for the target, or until this deadline.
     HandingOver(Time),
 }
 
@@ -111,9 +111,9 @@ impl Connection {
         }
     }
 
-    /// Submits a one-byte read so that the fencing layer claims the volume before the guest's first request. The
-    /// metadata servers thus know every guest whose virtqueues have advanced, and a guest can be migrated without
-    /// having done any I/O (D6).
+    /// Submits a one-byte read, so that the fencing layer claims ownership of the volume before the guest's first
+    /// request. The metadata servers thus know every guest whose virtqueues have advanced. Only the owner can hand a
+    /// volume to a live migration's target, so this also lets a guest migrate before it has done any I/O (D6).
     fn claim_disk(&mut self, cx: &mut Context<'_>) {
         if self.export.is_read_only(&self.disk_name) {
             return self.serve();
@@ -127,8 +127,9 @@ impl Connection {
         self.device.serve();
     }
 
-    /// Hands the volume over after the virtqueues have stopped at position `rings` for a live migration. Also releases
-    /// the volume, so that the target does not have to wait.
+    /// Gives up the volume on the source side of a live migration, after the virtqueues have stopped. Has the metadata
+    /// servers record their final position `rings`, at which the target must start. Also releases the volume, so that
+    /// the target does not have to wait.
     pub(super) fn hand_over(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
         if self.session != Session::Serving || self.is_snapshot() {
             return self.device.handed_over();
@@ -139,18 +140,19 @@ impl Connection {
         (self.disk, self.session) = (DiskState::Closed, Session::HandingOver(cx.now() + HANDOVER_DEADLINE));
     }
 
-    /// Stops waiting for the metadata servers to record the migration handover, and lets the hypervisor continue.
+    /// Stops waiting for the metadata servers to record the final virtqueue positions of a migrating guest, and lets
+    /// the source hypervisor continue.
     pub(super) fn end_handover(&mut self) {
         self.session = Session::None;
         self.device.handed_over();
     }
 
-    /// Ends the fencing session when the connection closes. It counts as a clean disconnect only if the guest has
-    /// stopped its virtqueues (D2).
+    /// Ends the guest's session with the fencing layer when the connection closes. It counts as a clean disconnect only
+    /// if the guest has stopped its virtqueues (D2).
     ///
-    /// A migration handover is recorded if the hypervisor disconnects with running but idle virtqueues. One is also
-    /// recorded for a paused VM when the export shuts down, because a paused VM may be migrated and the next export
-    /// would never see its virtqueues stop.
+    /// The virtqueue positions are recorded for a possible live migration target if the hypervisor disconnects with
+    /// running but idle virtqueues. They are also recorded for a paused VM when the export shuts down, because a paused
+    /// VM may be migrated and the next export process would never see its virtqueues stop.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &EndReason) {
         let is_named = self.guest.name != GuestName::NONE;
         let (rings, is_stopped) = self.device.idle_position().unzip();

@@ -82,8 +82,8 @@ impl<M: Memory> InflightQueue<'_, M> {
         self.start + ENTRY_BYTES * (1 + u64::from(head))
     }
 
-    /// Returns the requests marked as in flight, as pairs of order number and head descriptor, oldest first. `used` is
-    /// the virtqueue's used index.
+    /// Returns the requests that a previous export process left marked as in flight, oldest first. Each is a pair of
+    /// its sequence number and its head descriptor index. `used` is the virtqueue's used index.
     pub(super) fn recover(&self, size: u16, used: u16) -> Result<Vec<(u64, u16)>, MemoryFault> {
         // The previous export died between completing a request and clearing its mark. In fresh memory this clears
         // nothing.

@@ -79,8 +79,9 @@ impl Layout {
 }
 
 impl Ring {
-    /// Starts the virtqueue at available index `base`. If `inflight` is given, it starts after the completed and in-flight
-    /// requests instead, because a hypervisor whose export died does not know how far that export got.
+    /// Starts the virtqueue at available index `base`. If `marks` (the shared record of in-flight requests) is given,
+    /// it starts after the completed and in-flight requests instead, because a hypervisor whose export died does not
+    /// know how far that export got.
     pub(super) fn start<M: Memory>(
         layout: Layout,
         base: u16,

@@ -33,12 +33,13 @@ impl DamagedBlocks {
         self.blocks.len() < DAMAGE_NOTED_MAX && self.blocks.insert((block.chunk(), layer, block.start()))
     }
 
-    /// Drops the entries of deleted views. The device reports such blocks again if a child view inherited them.
+    /// Drops the damaged-block entries of snapshots that are no longer in `table`. The device reports such a block
+    /// again if a later snapshot or the head inherited it.
     pub(crate) fn keep_views(&mut self, table: &ViewTable) {
         self.blocks.retain(|(_, layer, _)| table.view(*layer).is_some());
     }
 
-    /// Removes the blocks of `range`, and returns how many were removed.
+    /// Removes the blocks of `range` from the member's set of damaged blocks, and returns how many were removed.
     pub(crate) fn take(&mut self, layer: Layer, range: BlockRange) -> u64 {
         if self.blocks.is_empty() {
             return 0;
@@ -75,7 +76,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Records damaged blocks on a member of a served group, which from now on is treated as lacking them.
+    /// Records damaged blocks on a member during normal I/O. From now on the member is treated as lacking them, so they
+    /// are copied to it again.
     pub(crate) fn note_damage(&mut self, cx: &mut Context, slot: Slot, layer: Layer, range: BlockRange) {
         let last = self.is_last(cx, slot);
         for block in blocks_of(range) {
@@ -93,8 +95,8 @@ impl Group {
         }
     }
 
-    /// Records that a member has read these blocks successfully. Any that were lost no longer are, and are marked dirty
-    /// on the members in `others`.
+    /// Records that a member has read these blocks successfully. Any that were considered lost (unreadable on every
+    /// replica) no longer are, and are scheduled to be copied to the members in `others`.
     pub(crate) fn mark_readable(&mut self, cx: &mut Context, others: SlotMask, layer: Layer, range: BlockRange) {
         if !self.lost.intersects(layer, range) {
             return;
@@ -112,9 +114,10 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Clears the lost mark of blocks that a copy's source read successfully during a comparison, even if it had listed
-    /// them as damaged. Otherwise: 1. A read error is transient, and the copy is good. 2. A device joins. 3. Guest
-    /// reads of the block fail, because reads of lost blocks fail immediately while a device joins.
+    /// Stops treating as lost (unreadable on every replica) the blocks that a copy's source read successfully during a
+    /// replica comparison, even if it had listed them as damaged. Otherwise: 1. A read error is transient, and the copy
+    /// is good. 2. A device joins. 3. Guest reads of the block fail, because reads of lost blocks fail immediately
+    /// while a device joins.
     pub(super) fn mark_readable_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
         let compared = self.phase.comparison().map_or(SlotMask::NONE, Comparison::participants);
         // A member that may have a lost block keeps its own version, which may be newer, so it must be compared first.
@@ -168,8 +171,9 @@ impl Group {
         });
     }
 
-    /// Returns true if a member is the *last* one (rule 38): every other in-sync member has been given up on. It must
-    /// also have received every acknowledged write, which is guaranteed if the seal quorum is a single member.
+    /// Returns true if a member is the last usable one, so that any block it can't read is lost (rule 38). Every other
+    /// in-sync member must have been unavailable for too long. The member must also have received every acknowledged
+    /// write, which is guaranteed if each write quorum includes all in-sync members.
     pub(crate) fn is_last(&self, cx: &Context, slot: Slot) -> bool {
         let others = self.in_sync.minus(SlotMask::one(slot));
         self.in_sync.contains(slot)
@@ -197,7 +201,8 @@ impl Group {
     }
 }
 
-/// Returns the view in which a block visible in the head was written (rule V7).
+/// Returns the layer number of the snapshot in which a block of the volume's current state was written, or that of the
+/// writable head if it was written since the last snapshot (rule V7).
 pub(crate) fn birth_view(cx: &Context, block: &BlockState) -> Layer {
     cx.views.table.view_of_version(block.version).unwrap_or(cx.head())
 }

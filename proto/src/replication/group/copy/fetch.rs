@@ -30,7 +30,8 @@ impl Group {
         true
     }
 
-    /// Builds the `Fetch` request for a copy job; `None` if the target can't fetch from the job's source.
+    /// Builds the `Fetch` request by which `target` copies a job's blocks directly from the source member; `None` if it
+    /// can't do so.
     pub(super) fn fetch_of(&self, cx: &Context, target: Slot, job: u64) -> Option<Fetch> {
         let state = &self.replicas[target].jobs[&job];
         let from = self.member_at(state.source);
@@ -54,8 +55,9 @@ impl Group {
         })
     }
 
-    /// Handles a member that can't reach the source of a snapshot's blocks. These can only be fetched (rule T3), so
-    /// another source is tried, and the member is treated as rejecting copies.
+    /// Handles a member that can't reach the source of a copy of snapshot blocks. A device accepts snapshot blocks only
+    /// directly from another member, never through the holder (rule T3). So another source is tried, and the member is
+    /// treated as rejecting copies.
     pub(crate) fn source_unreachable(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         if let Some(state) = self.replicas[target].jobs.get(&job) {
             cx.mark_pair_unreachable((self.member_at(state.source), self.member_at(target)), failed);
@@ -63,7 +65,7 @@ impl Group {
         }
     }
 
-    /// Handles the response that a fetch is durable on `target`.
+    /// Handles the response that blocks copied directly from another member are durable on `target`.
     pub(crate) fn fetch_done(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let given_up = self.replicas[target].jobs.get(&job).is_some_and(|job| job.abandoned);
         if given_up {
@@ -74,7 +76,8 @@ impl Group {
         }
     }
 
-    /// Handles a failed fetch by copying the blocks through the coordinator instead (rule 44).
+    /// Handles a failed direct copy between two members, by copying the blocks through the coordinator instead (rule
+    /// 44).
     pub(crate) fn fetch_failed(&mut self, cx: &mut Context, target: Slot, job: u64, failed: &Failed) {
         let Some(state) = self.replicas[target].jobs.get(&job) else {
             return;
@@ -96,8 +99,9 @@ impl Group {
         self.read_for_copy(cx, target, job);
     }
 
-    /// Invalidates all in-flight fetches from a member that disconnected or is leaving (rule 42). Their responses are
-    /// still awaited, because until then the copies may still be written (rule 43).
+    /// Invalidates all in-flight direct copies (fetches) from a member that disconnected or is leaving, because it may
+    /// have lost writes (rule 42). Their responses are still awaited, because until then the copies may still be
+    /// written (rule 43).
     pub(crate) fn abandon_fetches_from(&mut self, slot: Slot) {
         for replica in self.replicas.values_mut() {
             for job in replica

@@ -1,9 +1,9 @@
 //! Copies holes (absent or zero ranges) to a member efficiently: a discarded chunk takes one message instead of
 //! per-block copies.
 //!
-//! Before reading a dirty run that is longer than one copy, the source lists it (a *survey*). Each long hole in the
-//! list is sent as one [`CopyHole`], under the same rules as other copies; the rest is read and copied as data. At most
-//! one survey per target member is in flight.
+//! If a member lacks an extent that is too long for one copy request, the source first lists that extent's blocks (a
+//! *hole scan*). Each hole at least as long as one copy request is sent as one [`CopyHole`], under the same rules as
+//! other copies; the rest is read and copied as data. At most one hole scan per target member is in flight.
 
 use crate::block::{BlockState, Cursor};
 use crate::frame::Class;
@@ -14,18 +14,18 @@ use crate::replication::group::copy::job::CopyJob;
 use crate::replication::group::{Group, GroupQuery, Slot, SlotMask};
 use crate::units::BlockRange;
 
-/// The holes found in a source member's block list for a range.
+/// The holes (absent or zero ranges) found in a source member's block list for a range.
 #[derive(PartialEq, Eq, Debug)]
 struct HoleScan {
     /// The holes and their block states, in block order.
     holes: Vec<(BlockRange, BlockState)>,
-    /// Offset of the first block that the list does not cover.
+    /// Offset, within the chunk, of the first block that the source member's list does not cover.
     end: u32,
 }
 
 impl HoleScan {
-    /// Extracts the holes of `range` from a list page. `None` if the page is out of order or covers nothing of the
-    /// range.
+    /// Extracts the holes (absent or zero ranges) of `range` from a page of a member's block list. `None` if the page
+    /// is out of order or covers nothing of the range.
     fn of(layer: Layer, range: BlockRange, page: &Collected) -> Option<HoleScan> {
         let at = |block| Cursor {
             chunk: range.chunk(),
@@ -76,7 +76,8 @@ impl HoleScan {
 }
 
 impl Group {
-    /// Requests a block list from `source`, to find the holes in a long run that `target` lacks.
+    /// Requests from `source` the block list of `range`, an extent that `target` lacks and that is too long for one
+    /// copy request. Absent or zero ranges found in the list can then be copied without transferring data.
     pub(crate) fn start_hole_scan(
         &mut self,
         cx: &mut Context,
@@ -120,8 +121,8 @@ impl Group {
         job
     }
 
-    /// Handles the source's block list for a dirty run: sends its long holes to `target`, and puts the rest back into
-    /// the dirty map.
+    /// Handles the source's block list for an extent that `target` lacks. Sends each absent or zero range of at least
+    /// `copy_blocks` blocks to `target` as one message, and leaves the rest to be copied as data.
     pub(crate) fn handle_hole_scan(&mut self, cx: &mut Context, target: Slot, job: u64, page: &Collected) {
         let limits = cx.limits;
         let replica = &mut self.replicas[target];

@@ -4,17 +4,18 @@ use crate::ids::Layer;
 use crate::replication::group::Slot;
 use crate::units::BlockRange;
 
-/// An in-flight copy to a member, or an in-flight survey that looks for holes in a range the member lacks.
+/// An in-flight copy to a member, or an in-flight scan for holes (absent or zero blocks) in a range that the member
+/// lacks.
 pub(crate) struct CopyJob {
     pub(crate) layer: Layer,
     pub(crate) range: BlockRange,
     pub(crate) source: Slot,
-    /// True if this job only lists the range on the source, to find its holes.
+    /// True if this job copies nothing, and only lists the range on the source to find its absent or zero blocks.
     pub(crate) is_hole_scan: bool,
     /// True if the target fetches the blocks directly from the source.
     pub(crate) is_fetch: bool,
-    /// True if the source of this fetch disconnected or left. The blocks then count as missing regardless of the
-    /// response (rule 42).
+    /// True if the target was copying directly from a source that has since disconnected or left, and so may have lost
+    /// writes. The blocks then count as missing regardless of the response (rule 42).
     pub(crate) abandoned: bool,
     /// Bitmap of the blocks that guest writes have made durable on the target since the job started.
     superseded: Vec<u64>,
@@ -51,12 +52,12 @@ impl CopyJob {
         self.superseded[(block / 64) as usize] >> (block % 64) & 1 != 0
     }
 
-    /// Returns the runs of `part` that the target still lacks if the copy fails.
+    /// Returns the extents of `part` that the target still lacks if the copy fails.
     pub(crate) fn lacking(&self, part: BlockRange) -> Vec<BlockRange> {
         self.runs(part, false)
     }
 
-    /// Returns the runs of `part` that guest writes have brought up to date on the target.
+    /// Returns the extents of `part` that guest writes have brought up to date on the target since the copy started.
     pub(crate) fn written(&self, part: BlockRange) -> Vec<BlockRange> {
         self.runs(part, true)
     }

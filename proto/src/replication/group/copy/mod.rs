@@ -23,25 +23,27 @@ use crate::replication::group::{Group, GroupQuery, Phase, Replica, Role, Slot, S
 use crate::time::Time;
 use crate::units::BlockRange;
 
-/// Maximum number of dirty runs examined in one pass, which bounds the work if they have no source to copy from.
+/// Maximum number of a member's missing extents examined in one pass. Bounds the work when no other member can supply
+/// them.
 const SKIPS_MAX: usize = 32;
 
 impl Group {
-    /// Returns true if the throttle allows a copy to start. Copies that a group needs before it can be served are never
-    /// throttled.
+    /// Returns true if the rate limit for background copies allows a copy to start. Copies made during the group's
+    /// initial replica comparison are never throttled.
     fn may_copy(&self, cx: &mut Context) -> bool {
         !self.phase.is_serving() || cx.may_copy(self.index)
     }
 
-    /// Charges a copy of `blocks` blocks to the throttle, if the group is served.
+    /// Charges a copy of `blocks` blocks to the rate limit for background copies, unless the group is still in its
+    /// initial replica comparison.
     fn note_copy(&self, cx: &mut Context, blocks: u32) {
         if self.phase.is_serving() {
             cx.note_copy(blocks);
         }
     }
 
-    /// Advances the group's background work after an event: the replica comparison, flattening, and copies to all
-    /// members.
+    /// Advances the group's background work after an event: the replica comparison, copying a clone's origin
+    /// (flattening), and copying missing blocks to all members.
     pub(crate) fn catch_up(&mut self, cx: &mut Context) {
         if self.io.reads_wait {
             self.send_idle_reads(cx);
@@ -110,8 +112,8 @@ impl Group {
         self.advance_stable(cx.holder.generation);
     }
 
-    /// Starts copies of dirty blocks to `target`. Returns false if it is stuck because no other member is known to have
-    /// the blocks.
+    /// Starts copies of the blocks that `target` lacks. Returns false if `target` can't catch up, because no other
+    /// member is known to have these blocks.
     fn start_copies(&mut self, cx: &mut Context, target: Slot) -> bool {
         if self.replicas[target].copy_paused.is_some_and(|until| cx.now < until) {
             self.arm_retry(cx);
@@ -265,9 +267,9 @@ impl Group {
         self.send_copy(cx, target, job, copy);
     }
 
-    /// Chooses between repair and resync copies for `target`. Resync copies are forbidden while a member may still
-    /// reveal a newer version (rules 21 and 34): a delayed one could undo a repair that carried a higher version of an
-    /// older generation.
+    /// Chooses the kind of copy for `target`: a repair copy overwrites only older versions, whereas a resync copy also
+    /// replaces higher versions from earlier generations. Resync copies are forbidden while a member may still reveal a
+    /// newer version (rules 21 and 34), because a delayed one could overwrite that version.
     pub(crate) fn copy_source(&self, cx: &Context, target: Slot) -> CopySource {
         if self.is_base_final() && self.replicas[target].resync && !cx.limits.resync_by_highest() {
             CopySource::Resync
@@ -276,9 +278,9 @@ impl Group {
         }
     }
 
-    /// Handles damaged blocks on a copy's source by marking them dirty there too. They are lost instead if a comparison
-    /// has shown that no other member has them, or if the source is the last usable member (rules 37 and 38); the next
-    /// copy then marks them as lost on the target.
+    /// Handles blocks that turn out to be unreadable on a copy's source, by scheduling their repair there too. They are
+    /// instead recorded as lost if a replica comparison has shown that no other member has them, or if the source is
+    /// the last usable member (rules 37 and 38); the next copy then marks them as lost on the target.
     fn source_is_damaged(
         &mut self,
         cx: &mut Context,
@@ -318,7 +320,7 @@ impl Group {
         }
     }
 
-    /// Handles a failed copy job: puts its blocks back into the dirty map of `target`, and retries after a pause.
+    /// Handles a failed copy job: records its blocks as missing on `target` again, and retries after a pause.
     pub(crate) fn copy_lost(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let pause: Time = cx.now + cx.limits.retry_pause;
         let replica = &mut self.replicas[target];
@@ -331,9 +333,9 @@ impl Group {
         self.arm_retry(cx);
     }
 
-    /// Triggers a new comparison of all members, after in-flight writes have finished, if copies are stuck. That
-    /// happens when all usable members are available, yet none is known to have what another lacks, because the dirty
-    /// maps are too coarse (DESIGN.md, "Write and catch up").
+    /// Triggers a new comparison of all replicas, after in-flight writes have finished, if copies are stuck. That
+    /// happens when all usable members are available, yet none is known to have what another lacks, because the
+    /// holder's bounded record of each member's missing blocks overestimates them (DESIGN.md, "Write and catch up").
     fn drain_if_stalled(&mut self, cx: &mut Context) {
         let is_copying =
             |replica: &Replica| !replica.jobs.is_empty() || replica.copy_paused.is_some_and(|until| cx.now < until);
@@ -353,14 +355,15 @@ impl Group {
         }
     }
 
-    /// Returns true if a new comparison of the members could start once their copies have finished.
+    /// Returns true if enough in-sync members are available and idle that a new comparison of all replicas could start
+    /// once their copies have finished.
     fn may_drain(&self, cx: &Context) -> bool {
         let there = self.in_sync.and(self.joined()).minus(self.abandoned_members(cx));
         there.len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
             && !self.drain_waits_for(cx, |replica| replica.behind || replica.compare.is_some())
     }
 
-    /// Returns true if a new comparison must wait for some in-sync member that satisfies `is_busy`.
+    /// Returns true if a new comparison of all replicas must wait for some in-sync member that satisfies `is_busy`.
     fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
         let given_up = self.abandoned_members(cx);
         self.in_sync.and(self.joined()).iter().any(|slot| {
@@ -371,15 +374,15 @@ impl Group {
         })
     }
 
-    /// Returns true if a new comparison could complete: either all in-sync members are usable, or meta is reachable to
-    /// eject the missing ones.
+    /// Returns true if a new comparison of all replicas could complete: either all in-sync members are usable, or meta
+    /// is reachable to eject the missing ones.
     fn can_end_drain(&self, cx: &Context) -> bool {
         self.in_sync.and(self.joined()).minus(self.abandoned_members(cx)) == self.in_sync || cx.is_meta_fresh()
     }
 
-    /// Stops normal service and starts a new comparison, now that no write is unacknowledged. Waits for nothing else,
-    /// because a hung device never responds. Reads are resent later, and acknowledged writes without a member's
-    /// response are marked dirty on that member.
+    /// Stops normal I/O and starts a new comparison of all replicas, now that no write is unacknowledged. Waits for
+    /// nothing else, because a hung device never responds. Reads are resent later, and a member that has not responded
+    /// to an acknowledged write is recorded as lacking its blocks.
     fn end_drain(&mut self, cx: &mut Context) {
         self.queue_reads(cx);
         for slot in self.writers().iter() {

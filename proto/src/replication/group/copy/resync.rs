@@ -9,11 +9,12 @@ use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{ListStream, Segment, has_only_known_views, is_ended, next_segment};
 use crate::replication::group::{Group, GroupQuery, Replica, Role, Slot};
 
-/// A running comparison of a member whose content is unknown with a complete member (the source).
+/// A running comparison of the block versions of a member that needs a resync with those of an up-to-date member (the
+/// source).
 pub(crate) struct ResyncComparison {
     id: u64,
     source: Slot,
-    /// Both members have the same versions up to this one, so they list only newer or damaged blocks (rule 72).
+    /// Both members have the same block versions up to this one, so they list only newer or damaged blocks (rule 72).
     above: Version,
     /// Last version assigned before the comparison started. Writes with higher versions started after it.
     cut: Version,
@@ -22,13 +23,14 @@ pub(crate) struct ResyncComparison {
 }
 
 impl ResyncComparison {
-    /// Returns the slot of the complete member that the target is compared with.
+    /// Returns the slot (member index) of the up-to-date member that the resync target is compared with.
     pub(crate) fn source(&self) -> Slot {
         self.source
     }
 
-    /// Restarts both lists at `chunk` under a new `id`, because views have merged (rule V16). Earlier chunks that were
-    /// equal in every view are still equal.
+    /// Restarts the source's and the target's block lists at `chunk` under a new `id`, because a deleted snapshot's
+    /// blocks now belong to its successor, which invalidates lists in progress (rule V16). Earlier chunks that were
+    /// equal in every snapshot are still equal.
     pub(crate) fn repeat_chunk(&mut self, id: u64, chunk: ChunkIndex) {
         self.id = id;
         self.streams = [ListStream::from_chunk(chunk), ListStream::from_chunk(chunk)];
@@ -36,8 +38,8 @@ impl ResyncComparison {
 }
 
 impl Group {
-    /// Advances the comparison of `target` with a complete member. Returns false if there is no such member and none is
-    /// expected.
+    /// Advances the resync of `target`, which compares its block versions with those of an up-to-date member. Returns
+    /// false if there is no such member and none is expected.
     pub(super) fn advance_compare(&mut self, cx: &mut Context, target: Slot) -> bool {
         let refusing = self.slots(|replica| replica.health.refusals.is_some());
         let unresponsive = self.slots(|replica| replica.unresponsive);
@@ -99,8 +101,9 @@ impl Group {
         });
     }
 
-    /// Returns the version up to which a returning member is known to match the others: its own watermark, or zero if
-    /// blocks below that may have changed since (rule 72).
+    /// Returns the version up to which a returning member is known to match the others, so that its resync can skip
+    /// these blocks. This is the watermark stored on the member (the version up to which it had every write), or zero
+    /// if blocks below that may have changed since (rule 72).
     fn shared_until(&self, cx: &Context, target: Slot) -> Version {
         let replica = &self.replicas[target];
         let is_rewritten = cx.flattens()
@@ -180,7 +183,8 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Aborts the comparison `id` of `target`. A later comparison resumes where it stopped.
+    /// Aborts the comparison `id` of the block versions of `target` with its resync source. A later comparison resumes
+    /// where it stopped.
     pub(crate) fn compare_lost(&mut self, cx: &mut Context, target: Slot, id: u64) {
         let compare = &mut self.replicas[target].compare;
         compare.take_if(|compare| compare.id == id);

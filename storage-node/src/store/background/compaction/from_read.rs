@@ -75,8 +75,8 @@ impl Compaction {
     }
 }
 
-/// Returns the blocks of `at` that were written in its view (not inherited) and are unchanged since the read, each with
-/// its index entry and content.
+/// Returns the data blocks of `at` that were written in its own view (not inherited from an older snapshot) and are
+/// unchanged since the read that returned `states` and `bytes`. Each comes with its index entry and content.
 fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>) -> Vec<(u32, Entry, Bytes)> {
     let mut contents = bytes.into_iter().flat_map(|buffer| {
         let blocks = buffer.len() / BLOCK_BYTES;

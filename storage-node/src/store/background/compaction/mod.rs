@@ -44,12 +44,13 @@ use crate::store::space::allocator::RunKind;
 /// State of compaction: the requests in progress and the current phase.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    /// The request that is scanning the index, if any. Only one may do so at a time.
+    /// The compaction request that is scanning the index for data to move, if any. Only one request may scan at a time.
     scanning: Option<Job>,
     /// `CompactRead` requests in progress, which move data that a read has already returned. At most
     /// `COMPACT_READS_MAX`.
     from_reads: Vec<Job>,
-    /// Current phase. A phase that scans the index makes one full pass over it.
+    /// Current phase of the compaction cycle, which alternates between defragmenting data and defragmenting free space.
+    /// A phase that scans the index makes one full pass over it.
     phase: Phase,
     demand: Demand,
 }
@@ -58,7 +59,7 @@ pub(crate) struct Compaction {
 #[derive(Debug)]
 struct Job {
     ticket: Ticket,
-    /// Position of the index scan, which has reached the window that this request moves.
+    /// Position of this request's scan over the index. It has reached the index page whose blocks are being moved.
     walk: Walk,
     /// Whether the job moves data already returned by a read, instead of scanning the index.
     is_from_read: bool,
@@ -84,13 +85,15 @@ enum Stage {
     Leaf,
     /// Waiting for checkpoints to release freed blocks.
     Checkpoint,
-    /// Reading the window's index page, then its data. The queue holds the device blocks allocated as the destination.
+    /// Reading an index page, then the data blocks that it points to. The queue holds the device blocks allocated as
+    /// the destination of the move.
     Reading(Box<Window>, VecDeque<u64>),
     /// Writing the data to its new location. The number counts the writes still in flight.
     Writing(PendingMove, usize),
-    /// Waiting for a batch with capacity for the move records. The number counts the batches missed so far.
+    /// The data has been copied, and the job waits for a commit batch with capacity for the log records that point the
+    /// index to the new locations. The number counts the batches missed so far.
     Waiting(PendingMove, u32),
-    /// The batch with the move records is in flight.
+    /// The commit batch whose log records point the index to the new locations is in flight.
     Committing,
 }
 
@@ -147,7 +150,7 @@ impl Job {
 }
 
 impl PendingMove {
-    /// Builds one move record for each run of consecutive blocks.
+    /// Builds the log records that point the index to the new locations, one for each range of consecutive blocks.
     fn records(&self) -> Vec<Record> {
         let follows = |a: &MovedBlock, b: &MovedBlock| a.block + 1 == b.block;
         let runs = self.blocks.chunk_by(follows).map(|run| {
@@ -256,7 +259,7 @@ impl Compaction {
         job.respond(cx, Some(next));
     }
 
-    /// Resumes the scanning job if its stage satisfies `waited`.
+    /// Resumes the compaction request that is scanning the index, if the predicate `waited` accepts its current stage.
     fn resume(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, waited: impl Fn(&Stage) -> bool) {
         if let Some(mut job) = self.scanning.take_if(|job| waited(&job.stage)) {
             job.stage = Stage::Idle;
@@ -264,17 +267,19 @@ impl Compaction {
         }
     }
 
-    /// Resumes the scanning job if it was waiting for a leaf. Called whenever a part of the index has been loaded.
+    /// Resumes compaction's index scan if it was waiting for an index leaf to be read from the device. Called whenever
+    /// a part of the index has been loaded.
     pub(crate) fn index_loaded(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Leaf));
     }
 
-    /// Resumes the scanning job if it was waiting for a checkpoint. Called whenever a checkpoint becomes durable.
+    /// Resumes compaction if it was waiting for a checkpoint to release freed blocks. Called whenever a checkpoint
+    /// becomes durable.
     pub(crate) fn checkpoint_durable(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints) {
         self.resume(cx, checkpoints, |stage| matches!(stage, Stage::Checkpoint));
     }
 
-    /// Handles the completion of a disk read issued by the scanning job.
+    /// Handles the completion of a disk read that compaction has issued, for an index page or for data to be moved.
     pub(crate) fn read_done(
         &mut self,
         cx: &mut Context,
@@ -299,8 +304,8 @@ impl Compaction {
         }
     }
 
-    /// Decides which blocks of `window` to move, now that its index page is loaded, and starts reading them. Closes the
-    /// window if there are none.
+    /// Decides which blocks of `window` (the 256 blocks of one index page) to move, now that the page is loaded, and
+    /// starts reading them. Closes the window if there are none.
     fn plan_window(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
         let clears = matches!(self.phase, Phase::ClearRegions(_));
         let stays = cx.io.failed().is_some() || is_widely_shared(&cx.index, window.key.in_layer(window.view));
@@ -319,8 +324,8 @@ impl Compaction {
         job.stage = Stage::Reading(window, places);
     }
 
-    /// Allocates a few long runs for all data of `window`, if that clearly reduces its fragmentation. Otherwise returns
-    /// no runs.
+    /// Allocates a few large extents as the destination for all data of `window` (the 256 blocks of one index page), if
+    /// that clearly reduces its fragmentation. Otherwise returns an empty list.
     fn allocate_for_window(
         &mut self,
         cx: &mut Context,
@@ -342,8 +347,8 @@ impl Compaction {
         runs
     }
 
-    /// Allocates a few long runs for `blocks` blocks that currently occupy `before` extents. Returns no runs unless
-    /// this at least halves the number of extents and leaves enough free space.
+    /// Allocates a few large extents as the destination for `blocks` blocks that currently occupy `before` extents.
+    /// Returns an empty list unless this at least halves the number of extents and leaves enough free space.
     fn allocate_long_runs(
         &mut self,
         cx: &mut Context,
@@ -359,7 +364,8 @@ impl Compaction {
         allocate_runs(&mut cx.space, blocks, MOVE_RUNS_MAX.min(before / 2))
     }
 
-    /// Writes the undamaged blocks of the window to their new locations, once all of its data has been read.
+    /// Writes the undamaged blocks of `window` (the 256 blocks of one index page) to their new locations, once all of
+    /// its data has been read.
     fn write_moved(
         &mut self,
         cx: &mut Context,
@@ -407,7 +413,8 @@ impl Compaction {
         }
     }
 
-    /// Adds the records of waiting moves to the batch being built, if they fit.
+    /// For each move whose data has been copied, adds the log records that point the index to the new locations to the
+    /// commit batch being built, if they fit.
     pub(crate) fn add_to_batch(
         &mut self,
         cx: &mut Context,
@@ -446,8 +453,8 @@ impl Compaction {
         }
     }
 
-    /// Abandons the move of the current window, frees its destination blocks, and continues the request with the next
-    /// window.
+    /// Abandons the move `moved`, frees its destination blocks, and continues the compaction request with the next
+    /// index page.
     fn abort_move(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, mut job: Job, moved: PendingMove) {
         if let Some(error) = cx.io.failed() {
             return cx.io.fail(job.ticket, StoreError::Poisoned(error));
@@ -483,7 +490,7 @@ impl Compaction {
     }
 }
 
-/// Result of trying to add the records of a move to a batch.
+/// Result of trying to add the log records of a compaction move to a commit batch.
 enum AddResult {
     Added,
     /// Retry with a later batch.
@@ -531,7 +538,8 @@ impl PendingMove {
     }
 }
 
-/// Whether the blocks of index page `at` may be shared with too many pages of other views to be moved.
+/// Whether more than `MOVE_PAGES_MAX` index pages, of different snapshots, may point to the blocks of page `at`.
+/// Compaction leaves such blocks in place, because a move must update every page that points to them.
 fn is_widely_shared(index: &Index, at: PageKey) -> bool {
     index.sharing_pages(at) > MOVE_PAGES_MAX
 }
@@ -542,7 +550,8 @@ fn reserve(cx: &Context, checkpoints: &Checkpoints) -> u64 {
     reserve + cx.limits.overwrite_reserve_blocks + u64::from(cx.limits.run_blocks)
 }
 
-/// Allocates exactly `blocks` blocks in at most `runs_max` runs. Returns no runs if that is not possible.
+/// Allocates exactly `blocks` blocks in at most `runs_max` contiguous extents. Returns an empty list if that is not
+/// possible.
 fn allocate_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
     if !space.request_available(blocks.into()) {
         return Vec::new();

@@ -29,31 +29,36 @@ use crate::store::space::allocator::Region;
 /// Phase of the compaction cycle.
 #[derive(Debug, Default)]
 pub(super) enum Phase {
-    /// Moving the data of fragmented index pages into long runs.
+    /// Moving fragmented data into large free extents, one index page at a time.
     #[default]
     Compact,
     SelectRegions(RegionSelector),
-    /// Moving data out of the regions closed to the allocator. The index scan continues at this cursor.
+    /// Moving data out of the device regions selected to be emptied, in which nothing is allocated meanwhile. The index
+    /// scan that finds this data continues at this cursor.
     ClearRegions(ScrubCursor),
-    /// Waiting until the number of checkpoints since the store was opened reaches this value.
+    /// Waiting for checkpoints to release the blocks in the emptied regions. The wait ends when the number of
+    /// checkpoints since the store was opened reaches this value.
     AwaitCheckpoints(u64),
 }
 
-/// Tracks the demand for long free runs, and whether clearing regions to create them has been worthwhile.
+/// Tracks the demand for large free extents, and whether creating them, by moving data out of regions of the device,
+/// has been worthwhile.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// Number of *stuck* blocks seen by the current scan: blocks that stay fragmented because no long free run was
-    /// available.
+    /// Number of *stuck* blocks seen by the current compaction scan of the index: blocks that stay fragmented because
+    /// no large free extent was available to move them to.
     stuck: u64,
-    /// Cost of the region clearing that preceded the current scan. `None` if there has been none since clearing was
-    /// last found not worthwhile.
+    /// Cost of the latest round of emptying device regions to create large free extents, which preceded the current
+    /// compaction scan. `None` if there has been no such round since one was last found not worthwhile.
     last: Option<ClearingCost>,
-    /// Value of the `blocks_written` counter when clearing regions was found not worthwhile.
+    /// Value of the `blocks_written` counter when compaction stopped emptying device regions because that was not
+    /// worthwhile. It resumes only after enough further blocks have been written.
     abandoned_at: Option<u64>,
-    /// Number of blocks moved out of regions so far. `Some` only while regions are being cleared for large writes.
+    /// Number of blocks moved so far to empty device regions. `Some` only while this is being done to create contiguous
+    /// free space for large writes, rather than for compaction.
     for_writes: Option<u64>,
-    /// Backoff after an unprofitable round: no regions are cleared for large writes until the `blocks_written` counter
-    /// reaches this value.
+    /// Backoff after a round that moved much data but created little contiguous free space: no device regions are
+    /// emptied for large writes until the `blocks_written` counter reaches this value.
     backoff_until: u64,
 }
 
@@ -61,25 +66,27 @@ pub(super) struct Demand {
 struct ClearingCost {
     /// Number of blocks moved out of the cleared regions.
     moved: u64,
-    /// Value of `Demand::stuck` before the regions were cleared.
+    /// Number of blocks that compaction could not defragment for lack of large free extents (`Demand::stuck`), as
+    /// counted before the regions were emptied.
     stuck_before: u64,
 }
 
 impl Demand {
-    /// Records that `blocks` fragmented blocks could not be compacted for lack of long free runs.
+    /// Records that `blocks` fragmented blocks could not be compacted for lack of large free extents.
     pub(super) fn note_stuck(&mut self, blocks: u32) {
         self.stuck += u64::from(blocks);
     }
 
-    /// Whether the last region clearing was worthwhile: at least one block was defragmented for every four that were
-    /// moved.
+    /// Whether the last round of emptying device regions was worthwhile: it allowed compaction to defragment at least
+    /// one block for every four that it moved.
     fn was_worthwhile(&self) -> bool {
         self.last
             .is_none_or(|last| last.stuck_before.saturating_sub(self.stuck) * 4 >= last.moved.max(1))
     }
 
-    /// Whether to clear regions now. Requires blocks that lack long free runs, and that the last clearing was
-    /// worthwhile or much has been written since. `written` is the `blocks_written` counter.
+    /// Whether to start emptying device regions to create large free extents. Requires that some blocks stayed
+    /// fragmented for lack of such extents, and that the last round was worthwhile or at least that number of blocks
+    /// has been written since. `written` is the `blocks_written` counter.
     fn wants_regions(&mut self, written: u64) -> bool {
         if !self.was_worthwhile() {
             self.abandoned_at = Some(written);
@@ -98,11 +105,12 @@ impl Demand {
     }
 }
 
-/// Incremental selection of the regions to clear. A first pass builds a histogram of free blocks per region, and a
-/// second pass closes the emptiest regions to the allocator.
+/// Incremental selection of the device regions to empty in order to create large free extents. A first pass builds a
+/// histogram of free blocks per region. A second pass selects the emptiest regions and stops the allocator from using
+/// them.
 #[derive(Debug)]
 pub(super) struct RegionSelector {
-    /// Number of blocks needed in long free runs.
+    /// Number of blocks of large free extents that emptying the selected regions should create.
     need: u64,
     /// Next region to examine.
     next: Region,
@@ -111,7 +119,7 @@ pub(super) struct RegionSelector {
     threshold: Option<RegionThreshold>,
 }
 
-/// Threshold that selects the regions to close to the allocator.
+/// Threshold on the number of free blocks that selects the device regions to empty.
 #[derive(Clone, Copy, Debug)]
 struct RegionThreshold {
     /// Regions with more free blocks than this are selected.
@@ -166,7 +174,7 @@ impl RegionThreshold {
 }
 
 impl Compaction {
-    /// Whether regions are being cleared, or should be, to create long free runs for large writes.
+    /// Whether device regions are being emptied, or should be, to create contiguous free space for large writes.
     pub(crate) fn wants_clearing(&self, cx: &Context) -> bool {
         let long = cx.space.allocator.long_blocks();
         let spared = cx.space.allocator.long_reserve();
@@ -175,7 +183,8 @@ impl Compaction {
         cx.io.failed().is_none() && (self.demand.for_writes.is_some() || (is_low && has_rested))
     }
 
-    /// Handles a `ClearRegions` request: continues any region clearing in progress, or starts one for large writes.
+    /// Handles a `ClearRegions` request: continues emptying device regions if that is in progress, or else starts a
+    /// round if large writes need more contiguous free space.
     pub(crate) fn submit_clearing(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, ticket: Ticket) {
         if matches!(self.phase, Phase::Compact) && self.scanning.is_none() {
             cx.space.allocator.refresh();
@@ -189,8 +198,8 @@ impl Compaction {
         self.submit(cx, checkpoints, ticket, ScrubCursor::START);
     }
 
-    /// Reopens the cleared regions to the allocator. Clearing for large writes backs off unless it gained more than one
-    /// block of long runs for every two blocks moved.
+    /// Lets the allocator use the emptied regions again. If they were emptied for large writes, the next such round is
+    /// delayed, unless this one gained more than one block of large free extents for every two blocks moved.
     fn end_clearing(&mut self, cx: &mut Context) {
         let allocator = &mut cx.space.allocator;
         allocator.refresh();
@@ -205,7 +214,8 @@ impl Compaction {
         }
     }
 
-    /// Returns the cursor at which a request actually starts in the current phase, given the caller's cursor `from`.
+    /// Returns the cursor at which a compaction request starts scanning the index. That is the caller's cursor `from`,
+    /// except while regions are being emptied, when the store keeps the position itself.
     pub(super) fn begin_phase(&mut self, from: ScrubCursor) -> ScrubCursor {
         match self.phase {
             Phase::ClearRegions(cursor) => cursor,
@@ -219,8 +229,9 @@ impl Compaction {
         }
     }
 
-    /// Saves the scan position `next` when a request ends in the middle of a phase. Returns the cursor that the caller
-    /// passes in its next request.
+    /// Ends a compaction request in the middle of an index scan that continues at `next`. Returns the cursor that the
+    /// caller passes in its next request: `next`, or `START` while regions are being emptied, when the store keeps the
+    /// position itself.
     pub(super) fn pause_phase(&mut self, next: ScrubCursor) -> ScrubCursor {
         match &mut self.phase {
             Phase::ClearRegions(cursor) => {
@@ -252,7 +263,8 @@ impl Compaction {
         job.respond(cx, next);
     }
 
-    /// Selects the regions to clear and closes them to the allocator, examining a bounded number per call.
+    /// Selects the device regions to empty and stops the allocator from using them. Examines a bounded number of
+    /// regions per call.
     pub(super) fn select_regions(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
         let Phase::SelectRegions(mut survey) = std::mem::take(&mut self.phase) else {
             unreachable!("it was looked at")
@@ -291,7 +303,7 @@ impl Compaction {
         job.respond(cx, Some(ScrubCursor::START));
     }
 
-    /// Abandons region clearing for now, and responds to `job` that there is too little free space.
+    /// Abandons emptying device regions for now, and responds to `job` that there is too little free space.
     fn abort_clearing(&mut self, cx: &mut Context, mut job: Job) {
         self.open_regions(cx);
         job.result.is_full = true;
@@ -303,8 +315,9 @@ impl Compaction {
         self.demand.abandon(cx.io.counters.blocks_written);
     }
 
-    /// Allocates holes elsewhere for the blocks of `window` that lie in regions being cleared. If free space has run
-    /// low, reopens the regions and sets `is_full` instead.
+    /// Allocates small free extents (holes) elsewhere on the device for those blocks of `window`, one index page's
+    /// worth of data, that lie in regions being emptied. If free space has run low, returns the regions to the
+    /// allocator and sets `is_full` instead.
     pub(super) fn allocate_holes(
         &mut self,
         cx: &mut Context,
@@ -338,7 +351,7 @@ impl Compaction {
         holes
     }
 
-    /// Accounts for `blocks` moved blocks as a cost of region clearing, if regions are being cleared.
+    /// Adds `blocks` moved blocks to the cost of emptying device regions, if that is the current phase of compaction.
     pub(super) fn note_cleared(&mut self, cx: &mut Context, blocks: u32) {
         if matches!(self.phase, Phase::ClearRegions(_)) {
             let last = self.demand.last.as_mut().map(|last| &mut last.moved);
@@ -364,7 +377,7 @@ impl Compaction {
     }
 }
 
-/// Returns the number of regions to clear in one round in order to gain `need` blocks of long runs.
+/// Returns the number of device regions to empty in one round in order to gain `need` blocks of large free extents.
 fn regions_to_clear(cx: &Context, checkpoints: &Checkpoints, need: u64) -> u64 {
     let usable = cx.space.free().saturating_sub(reserve(cx, checkpoints));
     let region = u64::from(cx.limits.region_blocks);
@@ -373,8 +386,8 @@ fn regions_to_clear(cx: &Context, checkpoints: &Checkpoints, need: u64) -> u64 {
     ((usable / 2).min(need + need / 4 + region) / region).min(CLEAR_REGIONS_MAX)
 }
 
-/// Whether `region` may be cleared. Excludes regions in which the log continues, and regions that have never been
-/// written.
+/// Whether the data in `region` may be moved out to create a large free extent. Excludes regions reserved for the next
+/// log records, and regions that have never been written.
 fn may_close(space: &SpaceMap, region: Region) -> bool {
     let allocator = &space.allocator;
     let has = |run: &Extent| {

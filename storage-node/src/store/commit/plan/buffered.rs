@@ -8,11 +8,12 @@ use crate::store::format::record::{Record, Target};
 use crate::store::limits::{BUFFERED_BLOCKS_MAX, LEAVES_PER_CHANGE};
 
 impl Planner<'_> {
-    /// Returns the plan for buffering a small write in its chunk's change buffer, or `None` if the write cannot be
-    /// buffered.
+    /// Returns the plan for putting a small write's index entries into its chunk's buffer instead of an index page, or
+    /// `None` if the write cannot be buffered.
     ///
-    /// The blocks that such a write replaces are not known until the merge, so it counts as new data. A nearly full
-    /// device therefore buffers nothing: it would have to refuse an overwrite (rule B4).
+    /// The blocks that such a write replaces are not known until the buffer is merged into the index pages, so it
+    /// counts as new data. A nearly full device refuses new data but must accept overwrites, and therefore buffers
+    /// nothing (rule B4).
     pub(super) fn plan_buffered(&self, building: &BatchBuilder, request: &StoreRequest, at: Target) -> Option<Plan> {
         let StoreRequest::Write {
             version,

@@ -10,7 +10,8 @@ use crate::store::format::record::Target;
 #[derive(Default)]
 pub(super) struct Ranges(InlineVec<(BlockKey, u32)>);
 
-/// Sort key of a block in a view, packed for fast comparison. The blocks of one chunk have consecutive keys.
+/// Sort key that identifies a block by volume, group, layer, chunk and offset, packed for fast comparison. The blocks
+/// of one chunk have consecutive keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct BlockKey {
     volume: VolumeId,

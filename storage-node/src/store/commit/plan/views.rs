@@ -13,8 +13,8 @@ use crate::store::index::tables::merged_views;
 use crate::store::limits::LEAVES_PER_CHANGE;
 
 impl Planner<'_> {
-    /// Plans a `Views` request. A new view table never shares a batch with block changes of its volume, because the
-    /// table determines which index pages they need.
+    /// Plans a `SetViews` request, which replaces a volume's table of snapshots. A new table never shares a batch with
+    /// changes to the volume's blocks, because the table determines which index pages these changes need.
     pub(super) fn plan_views(
         &mut self,
         building: &BatchBuilder,
@@ -60,7 +60,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Plans a block change in a volume that has a view table. The change may also modify index pages of other layers.
+    /// Plans a change to the blocks `at` in a volume that has a view table (a table of snapshots). Snapshots share
+    /// blocks, so the change may also modify index pages of other snapshots or of the writable head.
     pub(super) fn plan_in_view(&mut self, request: &StoreRequest, at: Target) -> Verdict {
         // Raising the floor version would hide the blocks that the view inherits (rule V6).
         if matches!(request, StoreRequest::RaiseFloor { .. }) {

@@ -8,8 +8,8 @@ use cairn_proto::codec::DecodeError;
 use crate::store::format::place::check_place;
 use crate::store::limits::{BATCH_BLOCKS_MAX, RECORD_PAGES_MAX};
 
-/// Maximum distance in blocks from one log record to the first page of the next, unless the log switches to another
-/// run. It covers the largest record and its data.
+/// Maximum distance in blocks from one log record to the first page of the next, unless the log moves on to another
+/// extent of the device. It covers the largest record and its data.
 const LOG_WINDOW_BLOCKS: u32 = RECORD_PAGES_MAX as u32 + BATCH_BLOCKS_MAX;
 
 /// Forward pointers in a log record or checkpoint that bound the locations of the next two records. All these blocks
@@ -18,10 +18,11 @@ const LOG_WINDOW_BLOCKS: u32 = RECORD_PAGES_MAX as u32 + BATCH_BLOCKS_MAX;
 pub(crate) struct LogAhead {
     /// Device location of the next log record.
     pub(crate) next: u64,
-    /// Number of blocks left in the log's current run after `next`. If the second-next record stays in this run, it
-    /// starts in one of them.
+    /// Number of blocks after `next` in the contiguous extent that the log is currently filling. If the second-next
+    /// record stays in this extent, it starts in one of them.
     pub(crate) run_left: u32,
-    /// Device location of the second-next log record if it does not stay in the current run.
+    /// First block of the extent reserved for the log to continue in. The second-next log record starts here if it does
+    /// not stay in the current extent.
     pub(crate) next_run: u64,
 }
 
@@ -31,7 +32,8 @@ impl LogAhead {
         self.window().contains(&place) || place == self.next_run
     }
 
-    /// Returns the device blocks in the current run at which the second-next log record may start.
+    /// Returns the device blocks at which the second-next log record may start if it stays in the extent that the log
+    /// is currently filling.
     pub(crate) fn window(&self) -> Range<u64> {
         let first = self.next + 1;
         first..first + u64::from(self.run_left.min(LOG_WINDOW_BLOCKS))
@@ -42,8 +44,8 @@ impl LogAhead {
         self.window().chain([self.next_run])
     }
 
-    /// Checks that all locations lie in the allocatable area, which ends before `end`, and that the two runs are
-    /// distinct.
+    /// Checks that all locations lie in the allocatable area, which ends before `end`, and that the log's next extent
+    /// does not start inside its current one.
     pub(crate) fn check(&self, end: u64) -> Result<(), DecodeError> {
         check_place(self.next, end)?;
         check_place(self.next_run, end)?;

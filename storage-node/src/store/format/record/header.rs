@@ -217,8 +217,8 @@ fn decode_records(body: &[u8], count: u32, end: u64) -> Result<Vec<Record>, Deco
     Ok(records)
 }
 
-/// Verifies the header's own CRC. It treats the CRC of all pages as zero, because that one is computed afterwards and
-/// covers it.
+/// Verifies the CRC that covers only the batch header. The header's other CRC field, which covers the entire log
+/// record, is taken as zero, because that CRC is computed later and includes this one.
 fn head_crc_matches(head: &[u8]) -> bool {
     let mut head: [u8; HEADER_BYTES] = head.try_into().expect("a whole header");
     head[CRC_FIELD..CRC_FIELD + 4].fill(0);

@@ -5,7 +5,8 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use super::Record;
 use crate::store::index::chunk::{ChunkKey, KEY_BYTES};
 
-/// Body size of a merge record: the chunk key and a 64-bit mask of index pages.
+/// Body size in bytes of a merge record, which moves a chunk's buffered small writes into its index pages: the chunk
+/// key and a 64-bit mask of these pages.
 pub(crate) const BYTES: usize = KEY_BYTES + 8;
 
 pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: u64) {

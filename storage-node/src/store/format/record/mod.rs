@@ -48,7 +48,8 @@ use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
 
-/// The blocks that a request or log record applies to: a range within one chunk, in one view of one group.
+/// The blocks that a request or log record applies to: a range within one chunk of one group, in one view (a snapshot
+/// or the writable head).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Target {
     pub(crate) group: GroupId,
@@ -62,7 +63,7 @@ impl Target {
     }
 }
 
-/// A run of contiguous device blocks.
+/// A range of contiguous device blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Extent {
     pub(crate) place: u64,
@@ -103,22 +104,23 @@ pub(crate) struct BlockMove {
 /// One change in a batch, as written to the log and applied to the index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Record {
-    /// Writes data blocks with one version. Applied unconditionally, because the planner records only the blocks that
-    /// take effect.
+    /// Writes data blocks with one version. Applied without comparing versions, because only the blocks that take
+    /// effect are put into the record.
     Data {
         at: Target,
         version: Version,
         checksums: Checksums,
         extents: InlineVec<Extent>,
-        /// Whether the entries go into the chunk's change buffer instead of an index page. If so, they all belong to
-        /// one page.
+        /// Whether the write's index entries go into the chunk's buffer of small writes, to be merged into the index
+        /// page later. If so, they all belong to one page.
         is_buffered: bool,
     },
     /// Sets the blocks that have an older version to zeroes.
     Zero { at: Target, version: Version },
     /// Marks the blocks that have an older version as absent.
     Discard { at: Target, version: Version },
-    /// Writes a hole over the blocks that a resync copy of this generation may replace.
+    /// Marks blocks as absent or zero during a resync (the copy that brings a joining replica up to date). Replaces
+    /// each block that has a different version, if that version is older or of a generation lower than `generation`.
     ResyncHole {
         at: Target,
         hole: UniformHole,
@@ -141,7 +143,8 @@ pub(crate) enum Record {
     DropReplica { group: GroupId },
     /// Points blocks to their new device locations. Each move applies only if the block is still at its old location.
     Move { at: Target, moves: Vec<BlockMove> },
-    /// Sets a volume's view table, if `table` is `Some`, and the versions through which the listed replicas are synced.
+    /// Sets a volume's view table (its table of snapshots), if `table` is `Some`. Also sets, for each listed group, the
+    /// version up to which its replica has every write.
     Views {
         volume: VolumeId,
         table: Option<StampedTable>,
@@ -162,12 +165,12 @@ pub(crate) enum Record {
     Reclaim { key: ChunkKey, pages: RangeInclusive<u8> },
     /// Marks the space of a dropped replica as fully reclaimed.
     Reclaimed { group: GroupId },
-    /// Removes the index pages of deleted views among `pages` of a chunk, in all layers. Implies that none remain
-    /// before this position. `key` has layer 0.
+    /// Removes the index pages of deleted snapshots that have the page numbers `pages` in one chunk, in all layers.
+    /// Also records the removal's progress: the group has no such pages before this position. `key` has layer 0.
     Remove { key: ChunkKey, pages: RangeInclusive<u8> },
     /// Marks a replica as having no index pages of deleted views left.
     Removed { group: GroupId },
-    /// Merges a chunk's buffered changes into the index pages selected by the bitmask `pages`.
+    /// Merges a chunk's buffered small writes into the index pages selected by the bitmask `pages`.
     Merge { key: ChunkKey, pages: u64 },
 }
 

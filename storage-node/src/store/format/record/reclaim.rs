@@ -10,7 +10,8 @@ use super::{GROUP_BYTES, get_group, put_group};
 use crate::store::index::chunk::ChunkKey;
 use crate::store::limits::PAGES_PER_CHUNK;
 
-/// Body size of a reclaim or remove record: group, chunk, first and last page, two zero bytes.
+/// Body size in bytes of a log record that frees index pages of a dropped replica (`Reclaim`) or of deleted snapshots
+/// (`Remove`): group, chunk, first and last page, two zero bytes.
 pub(crate) const BYTES: usize = GROUP_BYTES + 8;
 
 pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: &RangeInclusive<u8>) {

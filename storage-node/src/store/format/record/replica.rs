@@ -5,8 +5,8 @@ use cairn_proto::ids::{Epoch, GroupId};
 
 use super::{get_group, put_group};
 
-/// Body size of a replica record: group, role, three zero bytes, epoch. In type 6 a note follows. In type 7, role and
-/// epoch are zero.
+/// Body size in bytes of a replica record: group, role, three zero bytes, epoch. In record type 6 (create or update),
+/// the group's configuration follows. In type 7 (drop), role and epoch are zero.
 pub(crate) const BYTES: usize = 24;
 
 pub(crate) fn encode(out: &mut impl Put, group: GroupId, role: u8, epoch: Epoch) {

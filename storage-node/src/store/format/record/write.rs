@@ -9,10 +9,11 @@ use crate::store::InlineVec;
 use crate::store::format::entry::{UniformHole, get_version};
 use crate::store::format::place::{get_place, put_place};
 
-/// Body size of a zeroes or discard record: target and version.
+/// Body size in bytes of a log record that zeroes or discards blocks: the target block range and the version.
 pub(crate) const HOLE_BYTES: usize = TARGET_BYTES + 8;
 
-/// Body size of a resync hole record: target, hole (twelve bytes), generation.
+/// Body size in bytes of a `ResyncHole` log record, which copies a range of absent or zero blocks from another replica:
+/// the target block range, the kind and version of the hole (twelve bytes), and the generation.
 pub(crate) const RESYNC_HOLE_BYTES: usize = TARGET_BYTES + 12 + 4;
 
 /// Returns the body size of a data record in bytes: target, version, number of extents, buffered flag, checksums, and

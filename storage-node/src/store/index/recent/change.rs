@@ -54,7 +54,8 @@ pub(crate) struct Change {
 }
 
 impl GroupNumber {
-    /// Decodes a group number. The upper half of the range is rejected, so that unused numbers always remain.
+    /// Decodes a replica's compact id in the list of recent changes. Values in the upper half of the `u32` range are
+    /// rejected, so that ids for new replicas cannot run out.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<GroupNumber, DecodeError> {
         let number = Some(reader.u32()?).filter(|number| *number <= u32::MAX / 2);
         number.map(GroupNumber).ok_or(DecodeError::Invalid("number of a group"))
@@ -72,7 +73,7 @@ impl Change {
         }
     }
 
-    /// Returns the key by which a segment's changes are sorted.
+    /// Returns the key by which entries are sorted within a segment of the list of recent changes.
     pub(super) fn key(&self) -> (GroupNumber, ChunkIndex) {
         (self.group, self.chunk)
     }
@@ -157,8 +158,9 @@ pub(crate) fn pages_mask(range: BlockRange) -> u64 {
     (u64::MAX >> (63 - (last - first))) << first
 }
 
-/// Resolves overlapping `changes` of one chunk and view into ordered, disjoint ranges with their final state. The
-/// highest version wins. No change may be a `ChangeKind::Lookup`.
+/// Resolves overlapping `changes` of one chunk and view (snapshot or writable head) into ordered, disjoint ranges with
+/// their final state. The highest version wins. No change may be a `ChangeKind::Lookup`, whose state is known only to
+/// the index.
 pub(crate) fn newest_of(mut changes: Vec<Change>) -> Vec<(BlockRange, BlockState)> {
     changes.sort_unstable_by_key(|change| change.range().start());
     let mut found = Vec::with_capacity(changes.len());

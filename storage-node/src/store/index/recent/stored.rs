@@ -14,13 +14,15 @@ use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, KEY_BYTES, PagePointer};
 use crate::store::limits::RECENT_SEGMENT_BLOCKS_MAX;
 
-/// An entry in a checkpoint's root that describes the list of recent changes.
+/// An entry in a checkpoint's directory that describes the list of recent changes (the store's bounded log of its
+/// latest writes).
 #[derive(Clone, Debug)]
 pub(crate) enum RecentEntry {
     Group(GroupId, GroupNumber, GroupWatermarks),
     /// A chunk, and the bitmask of its index pages that may contain damaged blocks.
     Damaged(ChunkKey, u64),
-    /// On-disk locations of the blocks of one segment. These entries are stored oldest segment first.
+    /// On-disk locations of the blocks that hold one segment of the list of recent changes. These entries are stored
+    /// oldest segment first.
     Segment(Vec<PagePointer>),
 }
 
@@ -58,8 +60,8 @@ impl RecentEntry {
         }
     }
 
-    /// Decodes the body of a root entry of type `number`. `end` is the exclusive upper bound for valid device block
-    /// numbers.
+    /// Decodes the body of a checkpoint directory entry of type `number`. `end` is the exclusive upper bound for valid
+    /// device block numbers.
     pub(crate) fn decode(number: u8, body: &mut Reader<'_>, end: u64) -> Result<RecentEntry, DecodeError> {
         match number {
             RecentEntry::GROUP => {
@@ -85,8 +87,8 @@ impl RecentEntry {
 }
 
 impl Segment {
-    /// Returns the position of the segment's first block that the next checkpoint must write, and the changes from that
-    /// block on.
+    /// Returns the part of this segment of the recent-changes list that the next checkpoint must write: the position of
+    /// the first such block within the segment, and the changes from that block on.
     fn unwritten(&self) -> (usize, &[super::Change]) {
         match self.stored == self.changes.len() {
             true => (self.pointers.len(), &[]),
@@ -114,7 +116,8 @@ impl RecentChanges {
         (self.segments().map(|segment| segment.pointers.len()).sum::<usize>() + self.stale.len()) as u64
     }
 
-    /// Makes the next checkpoint rewrite each segment that has a device block satisfying `is_in_the_way`.
+    /// Makes the next checkpoint rewrite each segment of the recent-changes list that has a device block satisfying
+    /// `is_in_the_way`, so that compaction can empty that part of the device.
     pub(crate) fn rewrite(&mut self, is_in_the_way: impl Fn(u64) -> bool) {
         for segment in self.segments_mut() {
             if segment.pointers.iter().any(|home| is_in_the_way(home.place)) {
@@ -129,8 +132,8 @@ impl RecentChanges {
         self.segments().map(blocks).sum()
     }
 
-    /// Encodes the unwritten changes for a starting checkpoint. Returns the blocks to write, each with a device
-    /// location taken from `places`.
+    /// Encodes the entries of the recent-changes list that no checkpoint has stored yet, for the checkpoint that is
+    /// starting. Returns the blocks to write, each with a device location taken from `places`.
     pub(crate) fn store(&mut self, mut places: impl Iterator<Item = u64>) -> Vec<(u64, Bytes)> {
         let mut blocks = Vec::new();
         let mut stale = Vec::new();
@@ -149,21 +152,22 @@ impl RecentChanges {
         blocks
     }
 
-    /// Releases all device blocks of the list, so that the next checkpoint does not include it.
+    /// Releases all device blocks of the recent-changes list, so that the next checkpoint does not include the list.
     pub(crate) fn release_blocks(&mut self) {
         self.stale = self.places().collect();
         self.segments_mut()
             .for_each(|segment| (segment.pointers, segment.stored) = (Vec::new(), 0));
     }
 
-    /// Returns the list's device blocks that a starting checkpoint no longer uses, and resets `has_new_stable`.
+    /// Returns the device blocks of the recent-changes list that the checkpoint now starting no longer uses. Also
+    /// resets `has_new_stable`, since that checkpoint stores the current watermarks.
     pub(crate) fn take_stale(&mut self) -> Vec<u64> {
         self.has_new_stable = false;
         std::mem::take(&mut self.stale)
     }
 
-    /// Returns the entries for the checkpoint's root; call it after [`RecentChanges::store`]. Groups whose damage is not fully
-    /// tracked are omitted.
+    /// Returns the entries that describe the recent-changes list in a checkpoint's directory; call it after
+    /// [`RecentChanges::store`]. Groups with more damaged blocks than can be tracked are omitted.
     pub(crate) fn entries(&self) -> impl Iterator<Item = RecentEntry> {
         let groups = self
             .numbers
@@ -181,7 +185,8 @@ impl RecentChanges {
             .chain(segments.map(|segment| RecentEntry::Segment(segment.pointers.clone())))
     }
 
-    /// Returns the maximum total size in bytes of the list's root entries, given a header of `head_bytes` for each.
+    /// Returns the maximum total size in bytes of the entries that describe the recent-changes list in a checkpoint's
+    /// directory, given a header of `head_bytes` for each.
     pub(crate) fn root_bytes(&self, head_bytes: usize) -> usize {
         let homes = |segment: &Segment| segment.changes.len().div_ceil(CHANGES_PER_BLOCK) * (PLACE_BYTES + 4);
         self.numbers.len() * (head_bytes + GROUP_BYTES + 20)
@@ -189,7 +194,8 @@ impl RecentChanges {
             + self.segments().map(|one| head_bytes + homes(one)).sum::<usize>()
     }
 
-    /// Restores one entry of a checkpoint's root. Returns `false` if it is a duplicate.
+    /// Restores part of the recent-changes list from one entry of a checkpoint's directory. Returns `false` if the
+    /// entry is a duplicate.
     pub(crate) fn restore(&mut self, entry: RecentEntry) -> bool {
         match entry {
             RecentEntry::Group(id, number, group) => {
@@ -207,7 +213,8 @@ impl RecentChanges {
         }
     }
 
-    /// Fills the segments listed in the root from the loaded `blocks`. Returns `None` if a block is missing or corrupt.
+    /// Fills the segments of the recent-changes list that the checkpoint's directory names from the loaded `blocks`.
+    /// Returns `None` if a block is missing or corrupt.
     fn read(&mut self, mut blocks: impl Iterator<Item = Option<Bytes>>) -> Option<()> {
         for segment in &mut self.sorted {
             for home in &segment.pointers {
@@ -226,9 +233,9 @@ impl RecentChanges {
 }
 
 impl Index {
-    /// Restores the list of recent changes from the blocks read at its [places](RecentChanges::places). Called after the root
-    /// is loaded and before log replay. For a replica that the stored list does not cover, only later changes will be
-    /// known.
+    /// Restores the list of recent changes from the blocks read at its [device locations](RecentChanges::places).
+    /// Called after the checkpoint's directory is loaded and before log replay. For a replica that the stored list does
+    /// not cover, only later changes will be known.
     pub(crate) fn restore_recent(&mut self, blocks: impl Iterator<Item = Option<Bytes>>) {
         let recent = &mut self.recent;
         let is_read = recent.read(blocks).is_some();

@@ -13,18 +13,20 @@ use crate::store::index::chunk::ChunkKey;
 use crate::store::index::recent::{Change, ChangeKind, ChangedChunk, newest_of, pages_mask};
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
-/// The recent changes of one chunk in one view.
+/// The recent changes of one chunk in one view (a snapshot or the writable head).
 #[derive(Default)]
 struct ViewChanges {
-    /// Bitmask of the pages whose state must be looked up in the index.
+    /// Bitmask of the chunk's index pages that must be read, because the list of recent changes does not give the exact
+    /// state of their blocks.
     lookups: u64,
-    /// Changes that fully describe what is new in the pages outside `lookups`.
+    /// Recent changes that give the exact new state of their blocks. They suffice for the index pages that are not in
+    /// the bitmask `lookups`.
     exact: Vec<Change>,
 }
 
 impl Listing<'_> {
-    /// Lists the changed blocks of all views, each under the view in which it was written. The list of recent changes
-    /// must cover all versions above `request.above`.
+    /// Lists the changed blocks from the in-memory list of recent changes, each under the view (snapshot or writable
+    /// head) in which it was written. That list must cover all versions above `request.above`.
     pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let chunks = request.from.chunk..=request.to.chunk;
         for changed in index.recent().changed(request.group, chunks, request.above) {
@@ -82,8 +84,8 @@ impl Listing<'_> {
     }
 }
 
-/// Groups a chunk's recent changes by view. A change in a deleted view becomes an index lookup in the view that
-/// absorbed it, which may have overwritten those blocks.
+/// Groups a chunk's recent changes by view (snapshot or writable head). A change in a deleted snapshot becomes an index
+/// lookup in the view that took over its blocks, since that view may have overwritten them.
 fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, ViewChanges> {
     let mut views: BTreeMap<Layer, ViewChanges> = BTreeMap::new();
     for (view, pages) in changed.damaged {

@@ -14,11 +14,13 @@ use crate::store::index::chunk::{Chunk, ChunkKey};
 use crate::store::index::stack::RequiredParts;
 use crate::store::limits::PAGE_ENTRIES;
 
-/// One layer of a chunk to list: the view under which its blocks are listed, its key, and its index.
+/// One layer (the writes between two snapshots) of a chunk whose blocks are to be listed: the id of the view under
+/// which they are reported, the layer's chunk key, and its index.
 type Source<'a> = (Layer, &'a ChunkKey, &'a Chunk);
 
 impl Listing<'_> {
-    /// Lists the requested blocks chunk by chunk, resolving each chunk's layers to views.
+    /// Lists the requested blocks chunk by chunk, attributing each chunk's index pages to the views (snapshots or
+    /// writable head) that own them.
     pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), StopReason> {
         let mut next = Some(request.from.chunk);
         while let Some(chunk) = next.filter(|chunk| request.start_of(*chunk) < request.to) {
@@ -33,7 +35,8 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Lists the blocks written in the view of `key`, restricted to the bitmask `pages` of that chunk.
+    /// Lists the blocks of chunk `key` that were written in its view (snapshot or writable head), restricted to the
+    /// index pages in the bitmask `pages`.
     pub(super) fn list_own_pages(
         &mut self,
         index: &Index,
@@ -57,8 +60,8 @@ impl Listing<'_> {
         self.list_view(index, request, &sources, pages)
     }
 
-    /// Stops the listing at `at` unless the chunk's leaves in `needs` are in memory. They stay pinned while the listing
-    /// waits in this chunk.
+    /// Prepares to list a chunk: stops the block listing at `at` unless the chunk's index leaves in `needs` are in
+    /// memory. The leaves stay pinned while the listing waits in this chunk.
     fn enter(&mut self, index: &Index, needs: &RequiredParts, at: Cursor) -> Result<(), StopReason> {
         if self.at.is_none() {
             self.pins = needs.pins().collect();
@@ -77,7 +80,8 @@ impl Listing<'_> {
         }
     }
 
-    /// Lists the bitmask `pages` of a chunk in one view. Each page is taken from the first of `sources` that has it.
+    /// Lists a chunk's blocks in one view (snapshot or writable head), restricted to the index pages in the bitmask
+    /// `pages`. `sources` are the view's layers, newest first; each page is taken from the first that has it.
     fn list_view(
         &mut self,
         index: &Index,
@@ -128,7 +132,8 @@ impl CollectRequest {
     }
 }
 
-/// Returns the layers of chunk `key` that `request` reads, sorted by view, and within a view highest layer first.
+/// Returns the layers (writes between two snapshots) of chunk `key` that `request` must read, sorted by the view that
+/// they are reported under, and within a view newest first.
 fn sources<'a>(index: &'a Index, request: &CollectRequest, key: ChunkKey) -> Vec<Source<'a>> {
     let table = index.views(key.group.volume);
     let view = |layer| match request.born_only {

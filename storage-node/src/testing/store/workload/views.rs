@@ -9,9 +9,10 @@ use crate::store::{Store, StoreRequest};
 use crate::testing::Prng;
 use crate::testing::store::content::{GROUP, range};
 
-/// Size of the range of sequence numbers below each snapshot's cut that is reserved for late writes and copies.
+/// Number of write sequence numbers that the workload skips just below each snapshot's cut (the last write version it
+/// includes), leaving unused versions for later writes and copies into that snapshot.
 const GAP: u64 = 1 << 16;
-/// Number of views at which the workload stops creating snapshots and only deletes them.
+/// Number of views (the head plus the snapshots) at which the workload stops creating snapshots and only deletes them.
 const VIEWS_MAX: usize = 6;
 
 impl Workload {
@@ -67,13 +68,15 @@ impl Workload {
         self.request(prng, alone)
     }
 
-    /// Returns a random version just below the cut of the chosen view, or `None` if the request targets the head.
+    /// Returns a random write version that belongs to the snapshot targeted by the next request, just below the last
+    /// version that the snapshot includes. Returns `None` if the request targets the volume's head.
     pub(super) fn old_version(&self, prng: &mut Prng) -> Option<Version> {
         let view = self.view?;
         (view.cut != Version::MAX).then(|| Version::from_bits(view.cut.to_bits() - prng.below(GAP / 2)))
     }
 
-    /// Chooses the version of a copied block. It may also be "never written", or the version of a clone's origin.
+    /// Chooses the write version of a block in a generated copy request. It may also be one of two special versions:
+    /// "never written", or the one for blocks copied from a clone's source snapshot.
     pub(super) fn copied_version(&mut self, prng: &mut Prng) -> Version {
         match self.view {
             Some(_) if prng.chance(1, 6) => Version::ZERO,

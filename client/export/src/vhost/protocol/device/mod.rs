@@ -52,9 +52,11 @@ pub enum Action {
     Notify(Vec<u8>),
     /// Open the volume and call [`Device::set_disk`]; the hypervisor is waiting for the disk's size.
     NeedDisk,
-    /// The virtqueues have started at the given position. Claim the volume for the guest, then call [`Device::serve`].
+    /// The virtqueues have started. Holds a hash of their available indexes, or `None` if all are zero. The caller must
+    /// claim ownership of the volume for the guest, then call [`Device::serve`].
     Started(Option<RingPosition>),
-    /// The virtqueues have stopped at the given position for a live migration. Hand the volume over, then call
+    /// The virtqueues have stopped for a live migration. Holds a hash of their available indexes, or `None` if all are
+    /// zero. The caller must have it recorded for the migration target and release the volume, then call
     /// [`Device::handed_over`].
     HandOver(Option<RingPosition>),
     /// Signal the interrupt (call) eventfd of the virtqueue with this index.
@@ -89,7 +91,8 @@ enum DeferredReply {
 enum RunState {
     /// The virtqueues have never been started.
     None,
-    /// The virtqueues have started, and the owner is claiming the volume.
+    /// The virtqueues have started, but no requests are taken yet, because the connection is still claiming ownership
+    /// of the volume for the guest.
     Starting,
     Serving,
     /// All virtqueues have stopped, at the given position.
@@ -111,15 +114,15 @@ enum RunState {
 /// - Volume operations, from `next_request`.
 /// - Replies, interrupts and requests to open, claim or hand over the volume, from `poll_action`.
 ///
-/// In each turn the owner passes in pending messages, submits requests while `has_requests` is true, and calls
-/// `signal`. It drains `poll_action` after each message and at the end of the turn. Before its thread sleeps, it calls
-/// `rest` to re-enable guest notifications.
+/// In each event loop iteration the caller passes in pending messages, submits requests while `has_requests` is true,
+/// and calls `signal`. It drains `poll_action` after each message and at the end of the iteration. Before its thread
+/// sleeps, it calls `stop_polling` to re-enable guest notifications.
 ///
-/// When the first ring becomes ready, the device emits `Action::Started`, and takes no requests until the owner has
+/// When the first ring becomes ready, the device emits `Action::Started`, and takes no requests until the caller has
 /// claimed the volume and called `serve`. A write then proceeds as follows:
 /// 1. The guest adds a descriptor chain to a ring and notifies the export. `handle_kick` starts polling that ring.
 /// 2. `next_request` marks the request as in flight, copies its data, and returns a `Token` and a `VolumeOp`.
-/// 3. The owner executes the operation and passes the result to `complete`, which writes the status byte, adds the
+/// 3. The caller executes the operation and passes the result to `complete`, which writes the status byte, adds the
 ///    request to the used ring and clears its mark.
 /// 4. `signal` emits `Action::Interrupt` if the guest wants an interrupt.
 ///
@@ -196,8 +199,8 @@ impl<M: Memory> Device<M> {
         known.or_else(|| self.inflight_region.as_ref()?.volume())
     }
 
-    /// If no request is in flight, returns the position of the virtqueues and whether all of them are stopped. Returns
-    /// `None` if requests are outstanding or serving has not begun.
+    /// If no request is in flight, returns the position of the virtqueues (a hash of their available indexes) and
+    /// whether all of them are stopped. Returns `None` if requests are outstanding or serving has not begun.
     pub fn idle_position(&self) -> Option<(Option<RingPosition>, bool)> {
         let mut rings = self.queues.iter().filter_map(|queue| queue.ring.as_ref());
         match self.run {
@@ -382,8 +385,8 @@ impl<M: Memory> Device<M> {
         });
     }
 
-    /// Starts taking the guest's requests. Call this once the claim on the volume has succeeded or failed for good.
-    /// Does nothing if the virtqueues have stopped in the meantime.
+    /// Starts taking the guest's requests. Call this after `Action::Started`, once the attempt to claim ownership of
+    /// the volume has succeeded or finally failed. Does nothing if the virtqueues have stopped in the meantime.
     pub fn serve(&mut self) {
         if self.run == RunState::Starting {
             self.run = RunState::Serving;
@@ -391,7 +394,8 @@ impl<M: Memory> Device<M> {
         }
     }
 
-    /// Reports that [`Action::HandOver`] is complete, which releases the deferred reply to the hypervisor.
+    /// Reports that the caller has completed [`Action::HandOver`] for a live migration. The device then replies to the
+    /// hypervisor's pending request to stop the last virtqueue.
     pub fn handed_over(&mut self) {
         if let Some((header, DeferredReply::Handover(number))) = self.deferred {
             self.reply_stopped(header, number);

@@ -33,7 +33,7 @@ fn echo() -> SocketAddr {
 }
 
 fn proxy_to(target: SocketAddr) -> Proxy {
-    Proxy::start("127.0.0.1:0".parse().unwrap(), target, 1).unwrap()
+    Proxy::start(crate::addresses::unused(), target, 1).unwrap()
 }
 
 fn connect(proxy: &Proxy) -> TcpStream {

@@ -24,7 +24,7 @@ pub struct Backup {
 
 impl Backup {
     /// Writes the content of a backup file.
-    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut head = PartWriter::new(out, HEAD)?;
         head.record(&self.time_ms)?;
         head.finish()?;

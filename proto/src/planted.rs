@@ -224,6 +224,16 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: a command of the next feature level is proposed before the cluster has reached that level (rule
     /// U1).
     EarlyCommand = ("early-command", "meta"),
+    /// Planted bug: the metadata leader empties the trash and expires snapshots by its own wall clock, even if the
+    /// other servers' clocks disagree.
+    ExpiryByOwnClock = ("expiry-by-own-clock", "meta"),
+    /// Planted bug: the metadata leader never takes a backup job away from a worker process that has died.
+    MoverLeaseKept = ("mover-lease-kept", "meta"),
+    /// Planted bug: a metadata server keeps its first reading of another server's wall clock, so it still reports that
+    /// clock as wrong after it has been corrected.
+    WrongClockRemembered = ("wrong-clock-remembered", "meta"),
+    /// Planted bug: the health status does not count replica groups that lack a replica as degraded.
+    DegradedNotReported = ("degraded-not-reported", "meta"),
     /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// Planted bug: after a metadata recovery, generations continue directly from the highest known one.

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use cairn_meta::heal::condition::HealthEvaluator;
-use cairn_meta::heal::{AttachmentReport, HealSettings, Observations, decide};
+use cairn_meta::leader::heal::condition::HealthEvaluator;
+use cairn_meta::leader::heal::{AttachmentReport, HealSettings, Observations, decide};
 use cairn_meta::limits::{NODES_MAX, VOLUMES_MAX};
 use cairn_meta::state::State;
 use cairn_meta::state::command::*;

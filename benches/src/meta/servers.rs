@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use cairn_meta::Bootstrap;
 use cairn_meta::state::command::AddMember;
+use cairn_meta_server::Bootstrap;
 use cairn_testkit::addresses::Loopback;
 use cairn_testkit::process::{self, Guarded};
 use cairn_testkit::scrape::{scrape, sum};

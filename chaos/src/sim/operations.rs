@@ -1,5 +1,5 @@
 //! Operator actions on nodes during load and faults: draining a node, cancelling the drain, and adding a node. The
-//! requests go to the metadata servers, which decide as in production (`cairn_meta::heal`).
+//! requests go to the metadata servers, which decide as in production (`cairn_meta::leader::heal`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

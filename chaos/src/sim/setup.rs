@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::limits::ReadAheadLimits;
-use cairn_meta::heal::HealSettings;
+use cairn_meta::leader::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
 use cairn_meta::state::model::{Member, Spread};

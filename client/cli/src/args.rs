@@ -264,6 +264,7 @@ mod tests {
                 "../export",
                 "../guide",
                 "../../meta/src",
+                "../../meta/server/src",
                 "../../storage-node/src",
                 "../../proto",
             ]

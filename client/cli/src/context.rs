@@ -158,7 +158,7 @@ pub(crate) mod tests {
 
     /// The credential of a host that does everything, in a cluster at `h:1`.
     pub(crate) fn host(name: &str) -> Credential {
-        let mut bootstrap = cairn_meta::Bootstrap::new(1, "h:1").unwrap();
+        let mut bootstrap = cairn_meta_server::Bootstrap::new(1, "h:1").unwrap();
         bootstrap
             .principal(name, &[Role::Meta, Role::Node, Role::Hypervisor], &[])
             .unwrap()

@@ -189,7 +189,8 @@ mod tests {
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,
         });
-        let mut bootstrap = cairn_meta::Bootstrap::new(1, &unresponsive.local_addr().unwrap().to_string()).unwrap();
+        let mut bootstrap =
+            cairn_meta_server::Bootstrap::new(1, &unresponsive.local_addr().unwrap().to_string()).unwrap();
         let credential = bootstrap.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
         let (running, _endpoints) = spawn(
             vec![core],

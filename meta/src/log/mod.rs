@@ -1,11 +1,7 @@
-//! Durable storage of a metadata server: its Raft log, its vote and its latest snapshot.
+//! The interface to a metadata server's durable storage: its Raft log, its vote and its latest snapshot. The store on
+//! disk is in `cairn-meta-server`.
 
-mod closing;
-mod durable;
-pub(crate) mod file;
 pub mod memory;
-pub mod sled;
-pub(crate) mod snapshot_file;
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
@@ -116,14 +112,16 @@ pub enum LogError {
 }
 
 impl LogError {
-    pub(crate) fn io(what: impl Into<String>, source: std::io::Error) -> LogError {
+    /// Creates the error of a failed system call. `what` names the operation and its path.
+    pub fn io(what: impl Into<String>, source: std::io::Error) -> LogError {
         LogError::Io {
             what: what.into(),
             source,
         }
     }
 
-    pub(crate) fn damaged(what: impl Into<String>) -> LogError {
+    /// Creates the error for corrupt data. `what` names the data and its location.
+    pub fn damaged(what: impl Into<String>) -> LogError {
         LogError::Damaged { what: what.into() }
     }
 }

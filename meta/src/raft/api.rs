@@ -137,6 +137,20 @@ pub enum RequestOutcome {
     Unknown(Refusal),
 }
 
+impl RequestOutcome {
+    /// Returns the result of a proposal. An unknown outcome becomes an error, which tells the caller to retry.
+    ///
+    /// # Panics
+    /// This is the outcome of a read.
+    pub fn into_result(self) -> Result<Outcome, Refusal> {
+        match self {
+            RequestOutcome::Applied(result) => *result,
+            RequestOutcome::Refused(refusal) | RequestOutcome::Unknown(refusal) => Err(refusal),
+            RequestOutcome::Readable => unreachable!("a proposal has the outcome of a read"),
+        }
+    }
+}
+
 /// Reason why an incoming Raft message was rejected.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum StepError {

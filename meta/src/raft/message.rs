@@ -220,6 +220,16 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     Ok(message)
 }
 
+impl crate::state::codec::Codec for Snapshot {
+    fn encode(&self, out: &mut Vec<u8>) {
+        encode_snapshot(out, self);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        decode_snapshot(reader)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

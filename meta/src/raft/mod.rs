@@ -33,7 +33,7 @@ pub fn bootstrap_with(state: &State) -> LogContents {
 }
 
 /// Returns Raft's snapshot record (index 1, term 1, voters) for a cluster's initial `state`, without the state data.
-pub(crate) fn first_snapshot(state: &State) -> Snapshot {
+pub fn first_snapshot(state: &State) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
     (metadata.index, metadata.term) = (1, 1);

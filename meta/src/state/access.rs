@@ -307,7 +307,7 @@ impl Access {
 
     /// Checks that the caller may queue the job `order`: an operation on an external backup store that needs no volume
     /// snapshot, such as a restore, a verification or a backup of the metadata.
-    pub(crate) fn check_job_request(&self, order: &JobSpec) -> Result<(), Refusal> {
+    pub fn check_job_request(&self, order: &JobSpec) -> Result<(), Refusal> {
         self.check(order.kind.rpc())?;
         if order.kind == JobKind::Backup || order.volume == METADATA {
             self.check(Rpc::Backup)?;

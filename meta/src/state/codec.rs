@@ -18,7 +18,7 @@ use crate::state::history::RequestId;
 use crate::state::samples::{Sample, SchemaFacts};
 
 /// A type with a single, explicit binary encoding, used in the Raft log and in snapshots.
-pub(crate) trait Codec: Sized {
+pub trait Codec: Sized {
     /// Appends the encoding of `self` to `out`.
     fn encode(&self, out: &mut Vec<u8>);
     /// Decodes one value from `reader`.

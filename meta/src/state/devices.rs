@@ -310,7 +310,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
+    pub fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
         self.devices.range(incarnation_range(uuid))
     }
 }
@@ -387,7 +387,7 @@ fn check_device(device: &DeviceRegistration) -> Result<(), Refusal> {
 }
 
 /// Returns whether `text` is syntactically a valid `host:port`.
-pub(crate) fn is_address(text: &str) -> bool {
+pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };

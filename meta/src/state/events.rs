@@ -440,7 +440,7 @@ impl State {
     }
 
     /// From this id on no event is missing.
-    pub(crate) fn first_recent_event(&self) -> u64 {
+    pub fn first_recent_event(&self) -> u64 {
         self.last_event.saturating_sub(EVENTS_KEPT as u64) + 1
     }
 

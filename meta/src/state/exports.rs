@@ -66,7 +66,7 @@ impl Export {
 }
 
 impl State {
-    pub(crate) fn export(&self, name: &str) -> Result<&Export, Refusal> {
+    pub fn export(&self, name: &str) -> Result<&Export, Refusal> {
         self.exports.get(name).ok_or_else(|| {
             let message = format!("there is no export `{name}`: `cairn export list` shows those that exist");
             Refusal::new(Code::ExportNotFound, message)

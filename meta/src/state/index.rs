@@ -140,7 +140,7 @@ impl State {
 
     /// Duplicates existing volumes and their groups until the state has `count` volumes. The indexes are not updated,
     /// so the result is only good for encoding.
-    pub(crate) fn repeat_volumes(&mut self, count: usize) {
+    pub fn repeat_volumes(&mut self, count: usize) {
         let pattern = self.clone();
         for (id, volume) in pattern
             .volumes
@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Returns the number of groups in which `device` is in sync or joining.
-    pub(crate) fn memberships(&self, device: &DeviceId) -> u64 {
+    pub fn memberships(&self, device: &DeviceId) -> u64 {
         self.device_entry(device).memberships
     }
 

@@ -317,7 +317,7 @@ impl VolumeAttributes {
 }
 
 impl LabelSchedule {
-    pub(crate) fn is_of_metadata(&self) -> bool {
+    pub fn is_of_metadata(&self) -> bool {
         self.key.is_empty()
     }
 }
@@ -389,7 +389,7 @@ fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
     }
 }
 
-pub(crate) fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
+pub fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
     let mut map = map.clone();
     for (key, edit) in edits {
         match edit {

@@ -34,7 +34,7 @@ pub(crate) struct Lookup {
 
 /// The secondary indexes and counters derived from the state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Tables {
+pub struct Tables {
     pub(crate) watchlist: super::watchlist::Watchlist,
     /// Total number of snapshots and bookmarks of all volumes.
     pub(crate) snapshots: usize,
@@ -43,7 +43,7 @@ pub(crate) struct Tables {
     /// Resource usage of each tenant that has at least one volume.
     pub(crate) quota_usage: Map<String, QuotaUsage>,
 
-    pub(crate) listings: Listings,
+    pub listings: Listings,
     /// Attached volumes, indexed by the principal of their holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
     /// Volumes that have a guest, indexed both by the guest's export id and by the client id of the export process that
@@ -51,7 +51,7 @@ pub(crate) struct Tables {
     pub(crate) volumes_by_export: Table<[u8; 16], VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
     /// Volumes, indexed by the ids of the requests that took their snapshots.
-    pub(crate) volumes_by_request: Table<RequestId, VolumeId>,
+    pub volumes_by_request: Table<RequestId, VolumeId>,
     pub(crate) discovered_by_origin: Table<VolumeId, VolumeId>,
     pub(crate) discovered_by_name: Table<String, VolumeId>,
     /// Number of volumes for each (profile name, replica count).
@@ -60,8 +60,8 @@ pub(crate) struct Tables {
     /// Devices indexed by storage medium. Excludes replaced and removed devices.
     pub(crate) devices_by_medium: Table<Medium, DeviceId>,
     pub(crate) devices_by_node: Table<NodeId, DeviceId>,
-    pub(crate) devices_by_principal: Table<String, DeviceId>,
-    pub(crate) nodes_by_name: Table<String, NodeId>,
+    pub devices_by_principal: Table<String, DeviceId>,
+    pub nodes_by_name: Table<String, NodeId>,
     pub(crate) nodes_by_principal: Table<String, NodeId>,
     pub(crate) exports_by_identity: Table<[String; 3], String>,
     pub(crate) exports_by_principal: Table<String, String>,
@@ -71,11 +71,11 @@ pub(crate) struct Tables {
 /// A secondary index from a key to the ids of the records with that key. `None` is never stored; it only serves as the
 /// lower bound of a range search.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Table<K: Ord, I: Ord>(Set<(K, Option<I>)>);
+pub struct Table<K: Ord, I: Ord>(Set<(K, Option<I>)>);
 
 impl<K: Ord + Clone, I: Ord + Clone> Table<K, I> {
     /// Iterates in order over the ids of the records with `key`.
-    pub(crate) fn of<Q: Into<K>>(&self, key: Q) -> impl Iterator<Item = &I> + use<'_, K, I, Q> {
+    pub fn of<Q: Into<K>>(&self, key: Q) -> impl Iterator<Item = &I> + use<'_, K, I, Q> {
         let key = key.into();
         let later = self.0.range((key.clone(), None)..);
         later.map_while(move |(found, id)| id.as_ref().filter(|_| *found == key))
@@ -100,11 +100,11 @@ impl<K: Ord, I: Ord> Default for Table<K, I> {
 
 /// Sorted indexes that the volume-listing RPCs page through.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Listings {
-    pub(crate) live: Listing<String>,
-    pub(crate) scheduled: Listing<String>,
-    pub(crate) with_snapshots: Listing<VolumeId>,
-    pub(crate) trash: Listing<VolumeId>,
+pub struct Listings {
+    pub live: Listing<String>,
+    pub scheduled: Listing<String>,
+    pub with_snapshots: Listing<VolumeId>,
+    pub trash: Listing<VolumeId>,
 }
 
 /// A class of callers that may see a volume in listings.
@@ -118,7 +118,7 @@ pub(crate) enum Audience {
 /// A subset of the volumes, sorted by a key for paginated listing. Kept separately for each `Audience`: the class of
 /// callers, such as one tenant, that may see the volumes.
 #[derive(Clone, Debug)]
-pub(crate) struct Listing<K: Ord> {
+pub struct Listing<K: Ord> {
     /// Computes a volume's sort key, or `None` if the volume is not in this listing. Keys are unique.
     pub(crate) key: fn(VolumeId, &Volume) -> Option<K>,
     /// The sorted keys of the volumes that each class of callers may see. Each key is paired with the volume id, so
@@ -251,7 +251,7 @@ fn update_counts<K: Ord + Clone>(
 }
 
 impl State {
-    pub(crate) fn lookup(&self) -> &Tables {
+    pub fn lookup(&self) -> &Tables {
         &self.lookup.tables
     }
 

@@ -481,6 +481,36 @@ impl State {
         &self.nodes
     }
 
+    /// Returns the principals (the cluster's known users and hosts), by name.
+    pub fn principals(&self) -> &Map<String, Principal> {
+        &self.principals
+    }
+
+    /// Returns the revoked keys, oldest first.
+    pub fn revoked(&self) -> &[Fingerprint] {
+        &self.revoked
+    }
+
+    /// Returns the cluster's former root keys, and the rotation of the root key that is in progress, if any.
+    pub fn root(&self) -> &super::root::RootHistory {
+        &self.root
+    }
+
+    /// Returns the step of the current root key rotation that each key's credential file has reached.
+    pub fn refreshed(&self) -> &Map<Fingerprint, cairn_trust::RootStep> {
+        &self.refreshed
+    }
+
+    /// Returns the registered exports (the processes that serve volumes to VMs), by name.
+    pub fn exports(&self) -> &Map<String, super::exports::Export> {
+        &self.exports
+    }
+
+    /// Returns the backup stores, series and jobs.
+    pub fn backups(&self) -> &super::backups::BackupState {
+        &self.backups
+    }
+
     /// Returns the metadata servers, by Raft member id.
     pub fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members

@@ -63,7 +63,7 @@ record! {
 }
 
 /// Formats a mute's key for messages, as `CODE` or `CODE:SUBJECT`.
-pub(crate) fn name((code, subject): &(String, String)) -> String {
+pub fn name((code, subject): &(String, String)) -> String {
     let name = if subject.is_empty() {
         code.clone()
     } else {

@@ -13,14 +13,14 @@ use crate::state::codec::Codec;
 use crate::state::map::Map;
 use crate::state::snapshot::{STATE_FORMAT, StateError};
 
-pub(crate) struct PartWriter<'a> {
+pub struct PartWriter<'a> {
     out: &'a mut dyn Write,
     part: Vec<u8>,
     checksum: crc32fast::Hasher,
 }
 
 impl<'a> PartWriter<'a> {
-    pub(crate) fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> io::Result<Self> {
+    pub fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> io::Result<Self> {
         out.write_all(&[&magic[..], &STATE_FORMAT.to_le_bytes()].concat())?;
         Ok(PartWriter {
             out,
@@ -29,7 +29,7 @@ impl<'a> PartWriter<'a> {
         })
     }
 
-    pub(crate) fn record(&mut self, record: &impl Codec) -> io::Result<()> {
+    pub fn record(&mut self, record: &impl Codec) -> io::Result<()> {
         if self.part.len() >= PART_BYTES {
             self.end_part()?;
         }
@@ -44,7 +44,7 @@ impl<'a> PartWriter<'a> {
     }
 
     /// Writes the last part and the end marker. The stream must contain at least one record.
-    pub(crate) fn finish(mut self) -> io::Result<()> {
+    pub fn finish(mut self) -> io::Result<()> {
         self.end_part()?;
         self.end_part()
     }
@@ -64,7 +64,7 @@ impl<'a> PartWriter<'a> {
 
 /// Reader for a stream of checksummed parts. Verifies each part before decoding it, and never reads past the end of the
 /// stream.
-pub(crate) struct PartReader<'a> {
+pub struct PartReader<'a> {
     input: &'a mut dyn Read,
     part: Vec<u8>,
     unread: usize,
@@ -72,7 +72,7 @@ pub(crate) struct PartReader<'a> {
 }
 
 impl<'a> PartReader<'a> {
-    pub(crate) fn new(input: &'a mut dyn Read, magic: &[u8; 8]) -> Result<Self, StateError> {
+    pub fn new(input: &'a mut dyn Read, magic: &[u8; 8]) -> Result<Self, StateError> {
         let mut reader = PartReader {
             input,
             part: Vec::new(),
@@ -90,7 +90,7 @@ impl<'a> PartReader<'a> {
         }
     }
 
-    pub(crate) fn record<T: Codec>(&mut self) -> Result<T, StateError> {
+    pub fn record<T: Codec>(&mut self) -> Result<T, StateError> {
         if self.unread == 0 {
             self.next_part()?;
         }
@@ -113,7 +113,7 @@ impl<'a> PartReader<'a> {
         Ok(map)
     }
 
-    pub(crate) fn finish(mut self) -> Result<(), StateError> {
+    pub fn finish(mut self) -> Result<(), StateError> {
         if self.unread == 0 {
             self.next_part()?;
         }

@@ -91,7 +91,7 @@ impl State {
 
     /// Returns whether all servers in `request` are already reserved for restart with the request's token, which makes
     /// it a retry after a lost response.
-    pub(crate) fn has_granted(&self, request: &ReserveRestart) -> bool {
+    pub fn has_granted(&self, request: &ReserveRestart) -> bool {
         let is_own = |server| {
             self.upgrade
                 .reserved

@@ -188,7 +188,7 @@ impl State {
 
     /// Returns the part of the revocation list that a peer lacks if it already has the first `known` keys ever revoked.
     /// The result is (number of keys revoked before the returned ones, the missing keys).
-    pub(crate) fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
+    pub fn revoked_after(&self, known: usize) -> (usize, &[Fingerprint]) {
         let dropped = self.root.revoked_dropped as usize;
         let start = known.saturating_sub(dropped).min(self.revoked.len());
         (dropped + start, &self.revoked[start..])

@@ -3,6 +3,8 @@
 //!
 //! The macros that declare a record also generate its sample, so none can be forgotten. Every list and option in a
 //! sample is non-empty.
+//!
+//! Also has a small cluster with which tests in other crates start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -19,10 +21,10 @@ use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_proto::volume_report::VolumeReport;
 
 use super::backups::BackupState;
-use super::command::{Command, Logged, VolumeRef};
+use super::command::{Command, CreateVolume, DeviceRegistration, InitCluster, Logged, RegisterNode, VolumeRef};
 use super::index::Groups;
 use super::map::Map;
-use super::model::{State, Volume};
+use super::model::{FailureDomain, Member, Spread, State, Volume};
 use super::recovery::Recovery;
 use super::restarts::Server;
 
@@ -65,6 +67,89 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
 pub fn descriptor(facts: &mut SchemaFacts) -> Descriptor {
     let root = ClusterKey([1; 32]).root();
     Volume::sample(1, facts).descriptor(VolumeId(2), &root, ClusterId([3; 16]), ClusterIncarnation(4))
+}
+
+/// Returns an empty state that claims the feature `level`, which may be one that this program does not support.
+pub fn empty_at(level: Level) -> State {
+    State {
+        feature_level: level,
+        ..State::default()
+    }
+}
+
+/// Returns a new cluster with these metadata servers and `nodes` storage nodes of one device each, for tests.
+pub fn with_nodes(members: BTreeMap<u64, Member>, nodes: u8) -> State {
+    let mut state = State::new(members);
+    let init = InitCluster {
+        incarnation: Default::default(),
+        cluster: ClusterId([9; 16]),
+        feature_level: 1,
+    };
+    let registrations =
+        (1..=nodes).map(|number| node(&format!("n{number}"), [""; 3], vec![registration(device(number))]).into());
+    for command in [init.into()].into_iter().chain(registrations) {
+        state
+            .apply(&Logged {
+                by: None,
+                time_ms: 5,
+                command,
+            })
+            .expect("a new cluster accepts its nodes");
+    }
+    state
+}
+
+pub(crate) fn device(number: u8) -> DeviceId {
+    DeviceId {
+        uuid: DeviceUuid([number; 16]),
+        incarnation: Incarnation(1),
+    }
+}
+
+pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
+    DeviceRegistration {
+        id,
+        addresses: vec!["10.0.0.1:7000".into()],
+        capacity_bytes: 1 << 40,
+        used_bytes: 0,
+        commit_seq: CommitSeq(0),
+        cluster: None,
+        displace: false,
+        confirms_forgot: false,
+    }
+}
+
+pub(crate) fn node(name: &str, domain: [&str; 3], devices: Vec<DeviceRegistration>) -> RegisterNode {
+    let [room, rack, host] = domain.map(str::to_string);
+    RegisterNode {
+        name: name.into(),
+        run: [1; 16],
+        domain: FailureDomain { room, rack, host },
+        version: "1".into(),
+        feature_level: 1,
+        devices,
+    }
+}
+
+/// Returns the command that creates a volume with three replicas, for tests.
+pub fn create_volume(name: &str, size_bytes: u64) -> CreateVolume {
+    CreateVolume {
+        name: name.into(),
+        size_bytes,
+        layout: None,
+        replicas: 3,
+        write_quorum: 2,
+        allow_single_replica: false,
+        waits_when_full: false,
+        kek: None,
+        tenant: String::new(),
+        spread: Spread::Host,
+        profile: String::new(),
+        force: true,
+        shared: false,
+        silent: vec![],
+        labels: Default::default(),
+    }
 }
 
 /// Returns `state` without its events, for comparing the states of metadata servers that run different program

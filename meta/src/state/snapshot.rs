@@ -174,7 +174,7 @@ impl State {
 }
 
 /// Reads the header and feature level of a serialised state, and checks that this program can read the rest.
-pub(crate) fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level), StateError> {
+pub fn read_level(input: &mut dyn Read) -> Result<(PartReader<'_>, Level), StateError> {
     let mut reader = PartReader::new(input, MAGIC)?;
     let level = reader.record()?;
     check_level(FEATURE_LEVEL, level)?;

@@ -92,11 +92,11 @@ record! {
 
 /// Amounts of quota-limited resources that a tenant uses, or requests in addition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct QuotaUsage {
-    pub(crate) volumes: u64,
-    pub(crate) snapshots: u64,
-    pub(crate) provisioned_bytes: u128,
-    pub(crate) floor_iops: u64,
+pub struct QuotaUsage {
+    pub volumes: u64,
+    pub snapshots: u64,
+    pub provisioned_bytes: u128,
+    pub floor_iops: u64,
 }
 
 impl QuotaUsage {
@@ -180,7 +180,7 @@ impl State {
 
     /// Checks that tenant `name` stays within its quotas if it gets the additional resources in `more`. Does not scan
     /// any volumes.
-    pub(crate) fn check_quotas(&self, name: &str, more: QuotaUsage) -> Result<(), Refusal> {
+    pub fn check_quotas(&self, name: &str, more: QuotaUsage) -> Result<(), Refusal> {
         if name.is_empty() {
             return Ok(());
         }
@@ -345,7 +345,7 @@ fn size(bytes: u128) -> String {
     ByteSize(bytes.try_into().unwrap_or(u64::MAX)).to_string()
 }
 
-pub(crate) fn no_tenant(name: &str) -> Refusal {
+pub fn no_tenant(name: &str) -> Refusal {
     let name = String::from_iter(name.escape_debug().take(TENANT_BYTES_MAX));
     let message = format!("there is no tenant `{name}`: an operator makes one with `cairn tenant create {name}`");
     Refusal::new(Code::TenantNotFound, message)

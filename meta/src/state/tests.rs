@@ -14,57 +14,7 @@ use crate::limits::*;
 
 pub(crate) const GIB: u64 = 1 << 30;
 
-pub(crate) fn device(number: u8) -> DeviceId {
-    DeviceId {
-        uuid: DeviceUuid([number; 16]),
-        incarnation: Incarnation(1),
-    }
-}
-
-pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
-    DeviceRegistration {
-        id,
-        addresses: vec!["10.0.0.1:7000".into()],
-        capacity_bytes: 1 << 40,
-        used_bytes: 0,
-        commit_seq: CommitSeq(0),
-        cluster: None,
-        displace: false,
-        confirms_forgot: false,
-    }
-}
-
-pub(crate) fn node(name: &str, domain: [&str; 3], devices: Vec<DeviceRegistration>) -> RegisterNode {
-    let [room, rack, host] = domain.map(str::to_string);
-    RegisterNode {
-        name: name.into(),
-        run: [1; 16],
-        domain: FailureDomain { room, rack, host },
-        version: "1".into(),
-        feature_level: 1,
-        devices,
-    }
-}
-
-pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
-    CreateVolume {
-        name: name.into(),
-        size_bytes,
-        layout: None,
-        replicas: 3,
-        write_quorum: 2,
-        allow_single_replica: false,
-        waits_when_full: false,
-        kek: None,
-        tenant: String::new(),
-        spread: Spread::Host,
-        profile: String::new(),
-        force: true,
-        shared: false,
-        silent: vec![],
-        labels: Default::default(),
-    }
-}
+pub(crate) use super::samples::{create_volume as create, device, node, registration};
 
 pub(crate) fn by_name(name: &str) -> VolumeRef {
     VolumeRef::Name(name.into())
@@ -93,20 +43,7 @@ impl Fixture {
             address: "meta:1".into(),
             directory: 0,
         };
-        let mut fixture = Fixture(State::new(BTreeMap::from([(1, member)])));
-        fixture
-            .apply(InitCluster {
-                incarnation: Default::default(),
-                cluster: ClusterId([9; 16]),
-                feature_level: 1,
-            })
-            .unwrap();
-        for number in 1..=nodes {
-            fixture
-                .apply(node(&format!("n{number}"), [""; 3], vec![registration(device(number))]))
-                .unwrap();
-        }
-        fixture
+        Fixture(super::samples::with_nodes(BTreeMap::from([(1, member)]), nodes))
     }
 
     pub(crate) fn apply(&mut self, command: impl Into<Command>) -> Result<Outcome, Refusal> {

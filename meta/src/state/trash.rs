@@ -95,12 +95,12 @@ impl Volume {
 
     /// Returns whether users may list, read and clone the volume's snapshots: the volume is outside the trash, or was
     /// deleted with `when_unused` and is still kept for its snapshots.
-    pub(crate) fn offers_snapshots(&self) -> bool {
+    pub fn offers_snapshots(&self) -> bool {
         self.trash.is_none() || self.is_retained()
     }
 
     /// Returns the volume's name in the API, which is `NAME~ID` for a deleted volume retained for its snapshots.
-    pub(crate) fn api_name(&self, id: VolumeId) -> String {
+    pub fn api_name(&self, id: VolumeId) -> String {
         if !self.is_retained() {
             return self.name.clone();
         }
@@ -147,7 +147,7 @@ impl State {
     }
 
     /// Like [`find_live`](Self::find_live), but also finds a deleted volume that is retained for its snapshots.
-    pub(crate) fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+    pub fn find_for_snapshot(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         match self.volumes.get(&id) {
             Some(volume) if volume.is_retained() => Ok(volume),
             _ => Ok(self.find_live(&VolumeRef::Id(id))?.1),

@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Checks that a program at feature level `level` is compatible with the cluster's level.
-    pub(crate) fn check_program(&self, level: Level) -> Result<(), Refusal> {
+    pub fn check_program(&self, level: Level) -> Result<(), Refusal> {
         let checked = level.check(self.feature_level, "the cluster");
         checked.map_err(|error| Refusal::new(Code::FeatureLevel, error.to_string()))
     }

@@ -18,8 +18,8 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use cairn_api::admin;
-use cairn_meta::Bootstrap;
-use cairn_meta::config::MetaConfig;
+use cairn_meta_server::Bootstrap;
+use cairn_meta_server::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
@@ -109,7 +109,7 @@ async fn until(stopped: oneshot::Receiver<()>) {
 struct Meta {
     address: String,
     client: MetaClient,
-    running: Running<cairn_meta::MetaError>,
+    running: Running<cairn_meta_server::MetaError>,
 }
 
 impl Meta {
@@ -137,7 +137,7 @@ impl Meta {
             planted: Default::default(),
             metrics_listen: None,
         };
-        let running = Running::spawn(|stopped| cairn_meta::run_on(listener, config, until(stopped)));
+        let running = Running::spawn(|stopped| cairn_meta_server::run_on(listener, config, until(stopped)));
         Meta {
             address,
             client,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use cairn_client::core::api::AttachmentReport;
-use cairn_meta::heal::Observations;
+use cairn_meta::leader::heal::Observations;
 use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
 use cairn_meta::state::model::State;
 use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Version};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_meta::heal::HealSettings;
+use cairn_meta::leader::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, NodeError, Ticket};
 use cairn_meta::state::Outcome;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::snapshot_jobs::JobRequest;
+use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
 use cairn_meta::state::history::{RollbackTarget, SnapshotOptions};
 use cairn_meta::state::model::Volume;

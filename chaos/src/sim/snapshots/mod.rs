@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_client::core::api::VolumeHandle;
-use cairn_meta::snapshot_jobs::JobRequest;
+use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::state::command::{Command, FlattenVolume, VolumeRef};
 use cairn_meta::state::history::{RequestId, Snapshot, SnapshotKind};
 use cairn_meta::state::model::Volume;

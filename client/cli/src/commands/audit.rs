@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use cairn_meta::AuditChain;
+use cairn_meta_server::AuditChain;
 use cairn_ops::Failure;
 use clap::Subcommand;
 use serde_json::json;

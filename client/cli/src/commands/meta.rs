@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use cairn_api::admin::{ClusterStatus, Member, State};
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Config;
-use cairn_meta::Bootstrap;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::{Credential, Role};

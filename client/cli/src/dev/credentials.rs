@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use cairn_meta::Bootstrap;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Credential, Role};
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use cairn_api::{Code, MetaClient, admin};
-use cairn_meta::Bootstrap;
 use cairn_meta::metadata_backup::Backup;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;
 use cairn_trust::Credential;
@@ -30,7 +30,7 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
         .collect();
     let mut survivors = Vec::new();
     for part in &old {
-        match Backup::of_survivor(&layout.data(*part)) {
+        match cairn_meta_server::read_committed_state(&layout.data(*part)) {
             // The data is intact but needs another program version. Recovering without it would lose whatever exists
             // only there.
             Err(error) if error.needs_other_version() => return Err(failure(error)),

@@ -3,8 +3,8 @@
 
 use cairn_cli::config::Config;
 use cairn_http::MetricsError;
-use cairn_meta::MetaError;
-use cairn_meta::config::MetaConfig;
+use cairn_meta_server::MetaError;
+use cairn_meta_server::config::MetaConfig;
 use cairn_ops::{Failure, FailureKind};
 use cairn_trust::Credential;
 
@@ -46,7 +46,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
             tokio::spawn(async move { client.watch().await });
         }
         meta.planted = cairn_client::planted::chosen();
-        cairn_meta::run(meta, client, files, super::shutdown_requested(shutdown))
+        cairn_meta_server::run(meta, client, files, super::shutdown_requested(shutdown))
             .await
             .map_err(failure)
     })

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cairn_api::MetaClient;
 use cairn_cli::config::{Config, ExportSection, MetaSection, MoverSection, NodeSection};
-use cairn_meta::Bootstrap;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_trust::{Credential, Role, Roles};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cairn_api::admin::CreatePrincipalRequest;
-use cairn_meta::Bootstrap;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::Failure;
 use cairn_proto::keys::{Roots, SecretKey};
 use cairn_trust::{Certificate, Credential, atomic_file, generate_key, secret_file};

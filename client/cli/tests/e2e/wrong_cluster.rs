@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cairn_meta::Bootstrap;
+use cairn_meta_server::Bootstrap;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::scrape::sum;

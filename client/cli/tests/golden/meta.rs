@@ -4,14 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cairn_meta::AuditChain;
 use cairn_meta::log::LogStore as _;
-use cairn_meta::log::sled::SledLogStore;
 use cairn_meta::metadata_backup::Backup;
 use cairn_meta::raft::message::{decode_message, encode_message};
 use cairn_meta::state::State;
 use cairn_meta::state::command::Logged;
 use cairn_meta::state::samples::{self, SchemaFacts, without_events};
+use cairn_meta_server::AuditChain;
+use cairn_meta_server::log::sled::SledLogStore;
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
 use cairn_testkit::golden::{Samples, facts};

@@ -202,7 +202,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
 fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     // It takes connections and never says a word.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut bootstrap = cairn_meta::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+    let mut bootstrap = cairn_meta_server::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
     let client = MetaClient::of(&bootstrap.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
     let identity = Identity {
         is_command: false,

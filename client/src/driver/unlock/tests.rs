@@ -1,6 +1,6 @@
 //! The moments between a grant and its key, step by step, against a real metadata server.
 
-use cairn_meta::config::MetaConfig;
+use cairn_meta_server::config::MetaConfig;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_trust::Role::{Hypervisor, Meta, Node, Operator};
 use tokio::net::TcpListener;
@@ -22,7 +22,7 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen = listener.local_addr().unwrap();
-        let mut bootstrap = cairn_meta::Bootstrap::new(1, &listen.to_string()).unwrap();
+        let mut bootstrap = cairn_meta_server::Bootstrap::new(1, &listen.to_string()).unwrap();
         let credential = bootstrap.principal("h0", &[Meta, Node, Operator], &[]).unwrap();
         let hosts = [&credential, &bootstrap.principal("h1", &[Hypervisor], &[]).unwrap()].map(MetaClient::of);
         bootstrap.store(&dir.path().join("meta")).unwrap();
@@ -38,7 +38,7 @@ impl Cluster {
             planted: Default::default(),
             metrics_listen: None,
         };
-        tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));
+        tokio::spawn(cairn_meta_server::run_on(listener, config, std::future::pending()));
         let node = internal::RegisterNodeRequest {
             name: "h0".to_string(),
             run_id: vec![1; 16],

@@ -21,7 +21,8 @@ use cairn_proto::ids::{Layer, VolumeId};
 use cairn_trust::Role;
 pub use finish::{CancelJob, DropSeries, FinishJob, ForgetStore};
 pub use queue::QueueJob;
-pub(crate) use queue::{check_store_name, snapshot_name};
+pub(crate) use queue::check_store_name;
+pub use queue::snapshot_name;
 
 use super::Refusal;
 use super::access::{Access, Caller, Rpc};
@@ -38,14 +39,14 @@ pub const METADATA_ID: VolumeId = VolumeId(0);
 pub type SeriesKey = (VolumeId, u64);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct BackupState {
-    pub(crate) stores: Map<String, Store>,
+pub struct BackupState {
+    pub stores: Map<String, Store>,
     /// Backup series by volume and store. Series of deleted volumes and removed stores remain until the leader cleans
     /// them up.
-    pub(crate) series: Map<SeriesKey, Series>,
+    pub series: Map<SeriesKey, Series>,
     pub(crate) last_job: u64,
-    pub(crate) open: Map<u64, Job>,
-    pub(crate) ended: Map<u64, Job>,
+    pub open: Map<u64, Job>,
+    pub ended: Map<u64, Job>,
 }
 
 record! {
@@ -272,7 +273,7 @@ impl From<Refusal> for JobFailureReason {
 
 impl Series {
     /// Returns the time and cause of the last backup's failure, unless it succeeded or was only cancelled.
-    pub(crate) fn failing(&self) -> Option<&(u64, JobFailureReason)> {
+    pub fn failing(&self) -> Option<&(u64, JobFailureReason)> {
         self.failure.as_ref().filter(|(_, it)| !it.is(Code::Cancelled))
     }
 
@@ -288,7 +289,7 @@ impl Series {
 
 impl BackupRecord {
     /// Returns whether `volume` is known to be unchanged since this backup.
-    pub(crate) fn is_current(&self, volume: Option<&Volume>) -> bool {
+    pub fn is_current(&self, volume: Option<&Volume>) -> bool {
         volume.is_some_and(|volume| {
             let changes = volume.history.changes;
             changes.open.is_none() && self.content == Some((changes.count, volume.size_bytes))
@@ -307,7 +308,7 @@ impl JobKind {
         }
     }
 
-    pub(crate) fn rpc(self) -> Rpc {
+    pub fn rpc(self) -> Rpc {
         match self {
             JobKind::Backup => Rpc::CreateBackups,
             JobKind::Restore => Rpc::RestoreBackup,
@@ -319,7 +320,7 @@ impl JobKind {
 }
 
 /// Returns the tenant part of a full volume name (`TENANT/NAME`); empty if there is none.
-pub(crate) fn tenant_of(volume: &str) -> &str {
+pub fn tenant_of(volume: &str) -> &str {
     volume.split_once('/').map_or("", |(tenant, _)| tenant)
 }
 
@@ -330,14 +331,14 @@ impl JobSpec {
 
     /// Returns whether `access` permits `rpc` for the tenant whose backups the job works on and, for a restore, also
     /// for the tenant of the new volume (rule BK14).
-    pub(crate) fn is_within(&self, access: &Access, rpc: Rpc) -> bool {
+    pub fn is_within(&self, access: &Access, rpc: Rpc) -> bool {
         let mut names = self.target().into_iter().chain([self.volume.as_str()]);
         names.all(|name| access.permits(rpc, tenant_of(name), false))
     }
 }
 
 impl BackupState {
-    pub(crate) fn job(&self, id: u64) -> Result<&Job, Refusal> {
+    pub fn job(&self, id: u64) -> Result<&Job, Refusal> {
         self.open
             .get(&id)
             .or_else(|| self.ended.get(&id))
@@ -362,7 +363,7 @@ impl BackupState {
     }
 
     /// Iterates over the backup series of `volume`, each with the name of its store.
-    pub(crate) fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&str, &Series)> {
+    pub fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&str, &Series)> {
         let stores = self.stores.iter();
         stores.filter_map(move |(name, store)| Some((name.as_str(), self.series.get(&(volume, store.number))?)))
     }

@@ -31,7 +31,7 @@ pub(crate) fn check_store_name(name: &str) -> Result<(), Refusal> {
 }
 
 /// Returns the name for a backup job's snapshot. It derives from the request id, so every retry gets the same name.
-pub(crate) fn snapshot_name(store: &str, request: RequestId) -> String {
+pub fn snapshot_name(store: &str, request: RequestId) -> String {
     let bits = u128::from_be_bytes(request.0);
     format!("backup-{store}-{:012x}", (bits ^ (bits >> 64)) % (1 << 48))
 }
@@ -98,7 +98,7 @@ impl State {
         order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
     }
 
-    pub(crate) fn check_restore(&self, restore: &RestoreOptions) -> Result<(), Refusal> {
+    pub fn check_restore(&self, restore: &RestoreOptions) -> Result<(), Refusal> {
         let target = &restore.target;
         let partial = format!("{}{RESTORING}", restore.target);
         for name in [target, &partial] {

@@ -214,7 +214,7 @@ impl Snapshot {
 
     /// Returns the id of the request that created this snapshot, if a caller (not the leader) took it and it has not
     /// been deleted.
-    pub(crate) fn open_request(&self) -> Option<RequestId> {
+    pub fn open_request(&self) -> Option<RequestId> {
         (self.kind == SnapshotKind::Live && !self.creator.is_empty()).then_some(self.request)
     }
 

@@ -86,7 +86,7 @@ impl State {
 
     /// Checks all preconditions of a rollback except one, which is checked when it is applied: that each volume has no
     /// holder and identical in-sync replicas.
-    pub(crate) fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
+    pub fn check_rollback(&self, command: &RollBack) -> Result<(), Refusal> {
         check_distinct(command.targets.iter().map(|target| target.volume))?;
         for target in &command.targets {
             let (_, volume) = self.find_live(&VolumeRef::Id(target.volume))?;

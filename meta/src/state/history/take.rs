@@ -241,7 +241,7 @@ impl State {
     }
 
     /// Fails with `no-space` if a device with an in-sync replica of volume `id` has less than `percent` % free space.
-    pub(crate) fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
+    pub fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
         let is_full = |id: &&DeviceId| {
             let device = &self.devices[*id];
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);

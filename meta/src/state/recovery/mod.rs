@@ -326,7 +326,7 @@ impl State {
 
 /// Builds the error that a volume's holder gets for its requests after a metadata recovery, until it has reported its
 /// attachment to the recovered metadata service.
-pub(crate) fn holder_unknown() -> Refusal {
+pub fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,
         "the metadata was recovered, and the volume's client has not reported yet: try again",

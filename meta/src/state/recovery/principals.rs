@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
+use cairn_proto::keys::PublicKey;
 use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
 use cairn_trust::{Role, Roles};
 
@@ -11,6 +12,7 @@ use crate::state::access::Caller;
 use crate::state::codec::record;
 use crate::state::command::Command;
 use crate::state::events::{Event, EventKind};
+use crate::state::root::{RootChange, RotateRoot};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -38,6 +40,31 @@ pub(super) fn host_roles(roles: Roles) -> Roles {
 }
 
 impl State {
+    /// Removes all principals from a recovered state that has a new cluster key, because their certificates are no
+    /// longer valid. Only for a state that no Raft log has yet.
+    pub fn forget_principals(&mut self) {
+        self.principals.clear();
+        self.revoked.clear();
+        self.root.change = None;
+        self.recovery.has_new_root = true;
+    }
+
+    /// Merges a credential file's root key history, which may be newer, into a recovered state: its `former` roots, and
+    /// the `rotation` that it shows to be in progress. Only for a state that no Raft log has yet.
+    pub fn merge_roots(&mut self, former: &[PublicKey], rotation: Option<RotateRoot>) {
+        let unknown = Vec::from_iter(former.iter().filter(|it| !self.root.former.contains(it)).copied());
+        self.root.former.extend(&unknown);
+        self.recovery
+            .former_roots
+            .extend(unknown.into_iter().chain(rotation.as_ref().map(|it| it.old)));
+        // Resume the root rotation at step 2, because hosts may already have dropped the old root.
+        self.root.change = rotation.map(|roots| RootChange {
+            roots,
+            revoked_before: Some(0),
+        });
+        self.refreshed.clear();
+    }
+
     pub(in crate::state) fn restore_revoked(
         &mut self,
         time_ms: u64,

@@ -288,11 +288,11 @@ fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
     new.apply(finish(&[2, 3], &[V])).unwrap();
     new.hear(&[2, 3], &[&replica]);
     new.hear(&[4, 5], &[]);
-    let mut view = crate::heal::Observations::default();
+    let mut view = crate::leader::heal::Observations::default();
     let now = cairn_proto::time::Time::ZERO;
     (1..=5).for_each(|number| view.record_device(device(number), now));
     for _ in 0..3 {
-        for command in crate::heal::decide(&new.0, &mut view, now, &Default::default()) {
+        for command in crate::leader::heal::decide(&new.0, &mut view, now, &Default::default()) {
             new.apply(command).unwrap();
         }
     }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use cairn_meta::leader::snapshot_jobs::{Action, JobRequest, Progress, Proposal, SnapshotJobs};
 use cairn_meta::raft::{self, Ticket};
-use cairn_meta::snapshot_jobs::{Action, JobRequest, Progress, Proposal, SnapshotJobs};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::command::{Command, VolumeRef};
 use cairn_meta::state::model::State;

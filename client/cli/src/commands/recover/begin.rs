@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use cairn_meta::Bootstrap;
 use cairn_meta::metadata_backup::Backup;
+use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::shell::quote_path;
@@ -52,7 +52,7 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let server = Server::from_args(&args.server, &config)?;
     let old = match (&args.backup, &args.from_dir) {
         (Some(file), _) => Backup::load(file).map_err(|error| failure(error.into()))?,
-        (_, Some(dir)) => Backup::of_survivor(dir).map_err(failure)?,
+        (_, Some(dir)) => cairn_meta_server::read_committed_state(dir).map_err(failure)?,
         _ => Backup::default(),
     };
     let (path, hosts) = match args.new_key {

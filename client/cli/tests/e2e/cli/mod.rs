@@ -26,6 +26,6 @@ fn stderr(output: &Output) -> String {
 
 /// Writes the credential of a cluster that runs nowhere.
 fn write_credential(path: &std::path::Path, role: cairn_trust::Role) {
-    let mut bootstrap = cairn_meta::Bootstrap::new(1, "127.0.0.1:1").unwrap();
+    let mut bootstrap = cairn_meta_server::Bootstrap::new(1, "127.0.0.1:1").unwrap();
     bootstrap.principal("host", &[role], &[]).unwrap().save(path).unwrap();
 }

@@ -58,7 +58,7 @@ impl Cluster {
         let credential = config.credential.clone();
         let meta = Some(Part::spawn(|stopped| async move {
             let stopped = async { drop(stopped.await) };
-            cairn_meta::run_on(listener, config, stopped).await.unwrap();
+            cairn_meta_server::run_on(listener, config, stopped).await.unwrap();
         }));
         let nodes = Vec::new();
         let ports = Vec::new();

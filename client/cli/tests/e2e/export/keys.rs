@@ -36,7 +36,7 @@ impl Operator {
             cluster_key: None,
             ..config.credential.clone()
         };
-        tokio::spawn(cairn_meta::run_on(listener, config, pending()));
+        tokio::spawn(cairn_meta_server::run_on(listener, config, pending()));
         Operator {
             meta: MetaClient::of(&credential).with_deadline(BOUND),
             credential,

@@ -35,7 +35,7 @@ impl Meta {
         let config = lone_meta(dir.path(), listen);
         let credential = config.credential.clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        tokio::spawn(cairn_meta::run_on(listener, config, async {
+        tokio::spawn(cairn_meta_server::run_on(listener, config, async {
             let _ = stopped.await;
         }));
         let client = MetaClient::of(&credential);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use cairn_meta::config::MetaConfig;
+use cairn_meta_server::config::MetaConfig;
 use cairn_trust::Role::{Meta, Node, Operator};
 
 mod cluster;
@@ -13,7 +13,7 @@ mod tamper;
 
 /// A metadata server that is its whole cluster, with its state in `dir`.
 fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
-    let mut bootstrap = cairn_meta::Bootstrap::new(1, &listen.to_string()).unwrap();
+    let mut bootstrap = cairn_meta_server::Bootstrap::new(1, &listen.to_string()).unwrap();
     let credential = bootstrap.principal("host", &[Meta, Node, Operator], &[]).unwrap();
     bootstrap.store(&dir.join("meta")).unwrap();
     MetaConfig {

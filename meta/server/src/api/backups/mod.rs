@@ -1,0 +1,322 @@
+//! The gRPC service `Backups`. This file has the handlers that create and cancel backup jobs.
+
+mod catalog;
+pub(super) mod lists;
+
+use cairn_api::Code;
+use cairn_api::admin::*;
+use cairn_api::names::{METADATA, full_name};
+use cairn_meta::convert::{invalid, request_id};
+use cairn_meta::leader::ClusterView;
+use cairn_meta::leader::snapshot_jobs::JobRequest;
+use cairn_meta::limits::VOLUMES_AT_ONCE_MAX;
+use cairn_meta::queries;
+use cairn_meta::queries::backups::to_jobs;
+use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
+use cairn_meta::state::command::VolumeRef;
+use cairn_meta::state::history::{RequestId, SnapshotOptions};
+use cairn_meta::state::tenants::QuotaUsage;
+use cairn_meta::state::{Refusal, command};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::units::ByteSize;
+use catalog::{find, forget_store, list_backups, list_stores};
+use lists::{list_jobs, list_series};
+use tonic::Status;
+
+use crate::api::call::{Call, refusal_status};
+use crate::api::internal::tasks::submit_and_wait;
+
+pub(super) use catalog::check_stores;
+
+service! {
+    "cairn.admin.v1.Backups" {
+        CreateBackups: unary(create_backups),
+        ListBackups: unary(list_backups),
+        RestoreBackup: unary(restore_backup),
+        DeleteBackup: unary(delete_backup),
+        VerifyBackups: unary(verify_backups),
+        SweepStore: unary(sweep_store),
+        ListJobs: unary(list_jobs),
+        CancelJob: unary(cancel_job),
+        ListSeries: unary(list_series),
+        ListStores: unary(list_stores),
+        ForgetStore: unary(forget_store),
+    }
+}
+
+/// The backup jobs that a request asks to enqueue.
+#[derive(Default)]
+struct BackupRequestSpec {
+    order: JobSpec,
+    /// Volumes to snapshot for the jobs. Empty if no snapshot is needed.
+    volumes: Vec<VolumeRef>,
+    freeze: bool,
+}
+
+impl From<JobSpec> for BackupRequestSpec {
+    fn from(order: JobSpec) -> BackupRequestSpec {
+        BackupRequestSpec {
+            order,
+            ..BackupRequestSpec::default()
+        }
+    }
+}
+
+async fn jobs_of(call: &Call, request: RequestId) -> Result<Vec<Job>, Status> {
+    let read = call.read_and_update_leader(move |leader, cx, access| leader.poll_backup_request(cx, access, request));
+    read.await
+}
+
+/// Enqueues the jobs of the request `id`. Idempotent: a retry returns the existing jobs, even if the request would no
+/// longer be valid.
+async fn enqueue(
+    call: &Call,
+    id: &str,
+    wanted: impl Future<Output = Result<BackupRequestSpec, Status>>,
+) -> Result<CreateBackupsResponse, Status> {
+    let request = RequestId(request_id(id).map_err(refusal_status)?);
+    let jobs = jobs_of(call, request).await?;
+    if !jobs.is_empty() {
+        return Ok(CreateBackupsResponse { jobs, waits_for: None });
+    }
+    let BackupRequestSpec {
+        mut order,
+        volumes,
+        freeze,
+    } = wanted.await?;
+    let read = call.read(move |cluster, access| {
+        let mut ids = Vec::new();
+        for volume in volumes {
+            access.check_volume(cluster.state, order.kind.rpc(), &volume, |_| false)?;
+            ids.push(cluster.state.find_live(&volume)?.0);
+        }
+        ids.iter().try_for_each(|id| cluster.check_grant_is_new(*id))?;
+        order.store = queries::backups::store(cluster, &order.store)?;
+        Ok((ids, Box::new(order)))
+    });
+    let (ids, order) = read.await?;
+    if ids.is_empty() {
+        call.propose(
+            move |_, _| Ok(command::QueueJob { request, spec: order }.into()),
+            |_, _| (),
+        )
+        .await?;
+    } else {
+        let names = ids
+            .into_iter()
+            .map(|id| (id, snapshot_name(&order.store, request)))
+            .collect();
+        let details = SnapshotOptions {
+            id: request,
+            freeze,
+            job: Some(order),
+            ..SnapshotOptions::default()
+        };
+        if let waits_for @ Some(_) = submit_and_wait(call, JobRequest::Snapshots { names, details }).await? {
+            return Ok(CreateBackupsResponse { jobs, waits_for });
+        }
+    }
+    match jobs_of(call, request).await? {
+        jobs if jobs.is_empty() => Err(refusal_status(invalid(
+            "another request has this id: generate a new one",
+        ))),
+        jobs => Ok(CreateBackupsResponse { jobs, waits_for: None }),
+    }
+}
+
+fn only_job(mut response: CreateBackupsResponse) -> Result<Job, Status> {
+    let job = response.jobs.pop();
+    job.ok_or_else(|| {
+        refusal_status(Refusal::new(
+            Code::Busy,
+            format!("the snapshot waits for {}: try again", response.waits_for()),
+        ))
+    })
+}
+
+async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<CreateBackupsResponse, Status> {
+    let CreateBackupsRequest {
+        volumes,
+        store,
+        id,
+        full,
+        freeze,
+    } = request;
+    let is_mixed = volumes.len() > 1 && volumes.iter().any(|name| name == METADATA);
+    let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
+    if is_mixed || !is_distinct || !(1..=VOLUMES_AT_ONCE_MAX).contains(&volumes.len()) {
+        return Err(refusal_status(invalid(format!(
+            "name 1 to {VOLUMES_AT_ONCE_MAX} different volumes, or `{METADATA}` alone"
+        ))));
+    }
+    let wanted = BackupRequestSpec {
+        order: JobSpec {
+            store,
+            full,
+            ..JobSpec::default()
+        },
+        volumes: volumes
+            .into_iter()
+            .filter(|name| name != METADATA)
+            .map(VolumeRef::Name)
+            .collect(),
+        freeze,
+    };
+    enqueue(&call, &id, async { Ok(wanted) }).await
+}
+
+fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> JobSpec {
+    let is_here = backup.cluster_id == call.calls.identity().cluster().to_string();
+    JobSpec {
+        kind,
+        store: backup.store.clone(),
+        series: backup.series.clone(),
+        volume: backup.volume.clone(),
+        owner: is_here.then_some(VolumeId(backup.volume_id)),
+        backup: backup.name.clone(),
+        ..JobSpec::default()
+    }
+}
+
+/// Requires `backup` to have a name, so that a request that omits the name does not select the newest backup by
+/// accident.
+fn require_name(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
+    backup
+        .filter(|it| !it.name.is_empty())
+        .ok_or_else(|| refusal_status(invalid("name a backup, or say `latest`")))
+}
+
+async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job, Status> {
+    let RestoreBackupRequest {
+        backup,
+        name,
+        options,
+        id,
+    } = request;
+    let options = options.unwrap_or_default();
+    if (options.take_over && options.as_of_unix_ms.is_some()) || (options.decrypt && options.kek.is_some()) {
+        return Err(refusal_status(invalid(
+            "say only one of --take-over and --as-of, and only one of --decrypt and --kek",
+        )));
+    }
+    let wanted = async {
+        let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
+        if backup.volume == METADATA {
+            return Err(refusal_status(invalid(
+                "the metadata is no volume: fetch it with `cairn backup export`",
+            )));
+        }
+        let restore = RestoreOptions {
+            target: full_name(tenant_of(&backup.volume), &name),
+            take_over: options.take_over,
+            as_of_ms: options.as_of_unix_ms,
+            decrypt: options.decrypt,
+            skip_damaged: options.skip_damaged,
+            kek: options.kek,
+            profile: options.profile,
+        };
+        let order = JobSpec {
+            restore: Some(restore.clone()),
+            ..order_for(&call, JobKind::Restore, &backup)
+        };
+        let checked = call.read(move |cluster, access| {
+            access.check_job_request(&order)?;
+            cluster.state.check_restore(&restore)?;
+            check_capacity(cluster, &restore, &backup).map(|()| BackupRequestSpec::from(order))
+        });
+        checked.await
+    };
+    only_job(enqueue(&call, &id, wanted).await?)
+}
+
+/// Rejects a restore that would exceed the tenant's quota or the cluster's free space, before any data is copied.
+fn check_capacity(cluster: &ClusterView<'_>, restore: &RestoreOptions, backup: &StoredBackup) -> Result<(), Refusal> {
+    let state = cluster.state;
+    let tenant = tenant_of(&restore.target);
+    state.check_quotas(
+        tenant,
+        QuotaUsage {
+            volumes: 1,
+            provisioned_bytes: backup.size_bytes.into(),
+            ..QuotaUsage::default()
+        },
+    )?;
+    let profile = restore.profile.as_ref().map(|name| state.profile(name)).transpose()?;
+    let pools = state.pools(|_| false, |_| 0).into_iter();
+    let pools = pools.filter(|pool| {
+        profile
+            .and_then(|it| it.medium)
+            .is_none_or(|it| pool.medium == Some(it))
+    });
+    let room = pools.map(|pool| {
+        let replicas = profile.map_or(pool.replicas, |it| it.replicas.into());
+        pool.writable_bytes.saturating_mul(pool.replicas) / replicas.max(1)
+    });
+    let room = room.max().unwrap_or(0);
+    if backup.data_bytes <= room {
+        return Ok(());
+    }
+    let message = format!(
+        "the backup has {} of data, and the cluster has room for {}: free space, add devices, or choose a --profile \
+         with fewer replicas",
+        ByteSize(backup.data_bytes),
+        ByteSize(room)
+    );
+    Err(Refusal::new(Code::NoSpace, message))
+}
+
+async fn delete_backup(call: Call, DeleteBackupRequest { backup, id }: DeleteBackupRequest) -> Result<Job, Status> {
+    let wanted = async {
+        let backup = find(&call, &require_name(backup)?, None).await?;
+        Ok(order_for(&call, JobKind::Delete, &backup).into())
+    };
+    only_job(enqueue(&call, &id, wanted).await?)
+}
+
+async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job, Status> {
+    let selector = request.backup.unwrap_or_default();
+    let against_volume = request.against_volume;
+    let wanted = async {
+        let is_entire_series = selector.name.is_empty() && !against_volume;
+        if is_entire_series && selector.series.is_empty() {
+            return Ok(JobSpec {
+                kind: JobKind::Verify,
+                store: selector.store.clone(),
+                ..JobSpec::default()
+            }
+            .into());
+        }
+        let mut wanted =
+            BackupRequestSpec::from(order_for(&call, JobKind::Verify, &find(&call, &selector, None).await?));
+        if is_entire_series {
+            wanted.order.backup.clear();
+        }
+        if against_volume {
+            let message = "the backup is of no volume of this cluster: leave --against-volume out";
+            let owner = wanted
+                .order
+                .owner
+                .ok_or_else(|| refusal_status(Refusal::new(Code::VolumeNotFound, message)))?;
+            wanted.volumes.push(VolumeRef::Id(owner));
+        }
+        Ok(wanted)
+    };
+    only_job(enqueue(&call, &request.id, wanted).await?)
+}
+
+async fn sweep_store(call: Call, SweepStoreRequest { store, id }: SweepStoreRequest) -> Result<Job, Status> {
+    let order = JobSpec {
+        kind: JobKind::Sweep,
+        store,
+        ..JobSpec::default()
+    };
+    only_job(enqueue(&call, &id, async { Ok(order.into()) }).await?)
+}
+
+async fn cancel_job(call: Call, CancelJobRequest { id }: CancelJobRequest) -> Result<Job, Status> {
+    let cancelled = call.propose(
+        move |cluster, _| cluster.check_ids_are_new().map(|()| command::CancelJob { id }.into()),
+        move |_, cluster| to_jobs(cluster, [id]).pop().unwrap_or_default(),
+    );
+    cancelled.await
+}

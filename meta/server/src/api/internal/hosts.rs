@@ -1,0 +1,39 @@
+//! The gRPC service `Hosts`: checks a host's setup, and asks the leader whether a host may shut down now.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use cairn_api::internal::*;
+use cairn_meta::convert::invalid;
+use cairn_meta::limits::CONNECT_BACK_MS;
+use tonic::Status;
+
+use crate::api::call::{Call, refusal_status};
+
+service! {
+    "cairn.internal.v1.Hosts" {
+        CheckHost: unary(check_host),
+        Leave: unary(leave),
+    }
+}
+
+async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostResponse, Status> {
+    let address = Some(&request.address).filter(|address| !address.is_empty());
+    let address = address.map(|address| address.parse::<SocketAddr>()).transpose();
+    let address = address.map_err(|_| refusal_status(invalid("write the address as IP:PORT")))?;
+    let read = call.read_and_update_leader(move |leader, cx, access| leader.handle_host_check(cx, access, &request));
+    let mut response = read.await?;
+    if let Some(address) = address {
+        let connect = tokio::net::TcpStream::connect(address);
+        response.unreachable = match tokio::time::timeout(Duration::from_millis(CONNECT_BACK_MS), connect).await {
+            Ok(connected) => connected.err().map(|error| error.to_string()),
+            Err(_) => Some("no answer".to_string()),
+        };
+    }
+    Ok(response)
+}
+
+async fn leave(call: Call, request: LeaveRequest) -> Result<LeaveResponse, Status> {
+    call.read_and_update_leader(move |leader, cx, access| leader.handle_leave(cx, access, &request))
+        .await
+}

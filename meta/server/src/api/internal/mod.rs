@@ -1,0 +1,15 @@
+//! The gRPC services of `cairn.internal.v1`, which Cairn's own processes call: clients, storage nodes, movers and other
+//! metadata servers.
+
+pub(super) mod clients;
+mod guests;
+pub(crate) mod hosts;
+pub(super) mod load;
+pub(super) mod members;
+pub(super) mod movers;
+pub(super) mod nodes;
+pub(crate) mod processes;
+mod readers;
+pub(crate) mod relay;
+mod revoked;
+pub(crate) mod tasks;

@@ -1,0 +1,89 @@
+//! The gRPC service `Movers`. Movers, the processes that copy data to and from backup stores, call it to fetch jobs and
+//! queries and to report results.
+
+use std::time::Duration;
+
+use cairn_api::internal::*;
+use cairn_meta::limits::{MOVER_POLL_MS, MOVER_WAIT_MS, PAGE_MAX};
+use cairn_meta::state::backups::METADATA_ID;
+use cairn_proto::ids::VolumeId;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::api::call::Call;
+
+service! {
+    "cairn.internal.v1.Movers" {
+        Attend: unary(handle_poll_jobs),
+        FinishJob: unary(finish_job),
+        AnswerQuery: unary(handle_query_response),
+        ListLastRuns: unary(list_last_runs),
+    }
+}
+
+async fn handle_poll_jobs(call: Call, request: AttendRequest) -> Result<AttendResponse, Status> {
+    let id = (call.caller.name.clone(), request.mover);
+    let level = call.level();
+    let report = request.clone();
+    call.update_leader(move |leader, cx, access| leader.handle_mover_report(cx, access, level, report))
+        .await?;
+    if request.leaving {
+        return Ok(AttendResponse::default());
+    }
+    let running = std::collections::BTreeSet::from_iter(request.jobs.keys());
+    let end = Instant::now() + Duration::from_millis(MOVER_WAIT_MS);
+    loop {
+        // Sleep first, so that a mover that is slow to stop a job does not call in a tight loop.
+        tokio::time::sleep(Duration::from_millis(MOVER_POLL_MS)).await;
+        let id = id.clone();
+        let mut response = call
+            .update_leader(move |leader, cx, _| leader.assign_jobs(cx, &id))
+            .await?;
+        response.queries.retain(|it| !request.queries.contains(&it.id));
+        let has_news =
+            !response.queries.is_empty() || response.jobs.iter().map(|it| &it.id).ne(running.iter().copied());
+        if has_news || Instant::now() >= end {
+            return Ok(response);
+        }
+    }
+}
+
+async fn list_last_runs(call: Call, request: ListLastRunsRequest) -> Result<ListLastRunsResponse, Status> {
+    let page = call.read(move |cluster, _| {
+        let state = cluster.state;
+        let mut page = ListLastRunsResponse::default();
+        let number = state.backups().stores.get(&request.store).map(|it| it.number);
+        let all = state.backups().series.range((VolumeId(request.from_volume_id), 0)..);
+        for (count, ((owner, store), series)) in all.enumerate() {
+            if count >= PAGE_MAX && owner.0 > request.from_volume_id {
+                page.next_volume_id = Some(owner.0);
+                break;
+            }
+            let volume = match state.volumes().get(owner) {
+                _ if Some(*store) != number || series.run.is_empty() => continue,
+                Some(volume) => volume.name.clone(),
+                None if *owner == METADATA_ID => cairn_api::names::METADATA.to_string(),
+                None => continue,
+            };
+            let id = series.id.clone();
+            let last_run = series.run.clone();
+            page.series.push(KnownSeries { id, volume, last_run });
+        }
+        Ok(page)
+    });
+    page.await
+}
+
+async fn finish_job(call: Call, request: FinishJobRequest) -> Result<FinishJobResponse, Status> {
+    let id = request.id;
+    let finished = call.propose_and_update(
+        move |cluster, access| cluster.job_end_command(access, request),
+        move |_, leader, cx| leader.handle_job_finished(cx, id),
+    );
+    finished.await.map(|()| FinishJobResponse {})
+}
+
+async fn handle_query_response(call: Call, response: AnswerQueryRequest) -> Result<AnswerQueryResponse, Status> {
+    let stored = call.update_leader(move |leader, cx, _| leader.handle_catalog_response(cx, response));
+    stored.await.map(|()| AnswerQueryResponse {})
+}

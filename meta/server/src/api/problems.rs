@@ -1,0 +1,69 @@
+//! Handlers for the RPCs that mute and unmute health problems.
+
+use std::collections::BTreeMap;
+
+use cairn_api::{Code, admin};
+use cairn_meta::health;
+use cairn_meta::leader::ClusterView;
+use cairn_meta::leader::problems::{matches_key, to_mute};
+use cairn_meta::state::access::Access;
+use cairn_meta::state::mutes::{EndMute, MuteProblem};
+use cairn_meta::state::{Refusal, mutes};
+use tonic::Status;
+
+use crate::api::call::Call;
+
+pub(super) async fn mute_problem(call: Call, request: admin::MuteProblemRequest) -> Result<admin::Mute, Status> {
+    let admin::MuteProblemRequest {
+        code,
+        subject,
+        duration_ms,
+        why,
+    } = request;
+    let key = (code, subject);
+    let muted = key.clone();
+    let make = move |cluster: &ClusterView<'_>, access: &Access| {
+        let mut extents = BTreeMap::<String, u64>::new();
+        for problem in health::with_problems(cluster, access)
+            .problems
+            .into_iter()
+            .filter(|it| matches_key(&key, it))
+        {
+            let extent = extents.entry(problem.subject).or_default();
+            *extent = problem.extent.max(*extent);
+        }
+        if extents.is_empty() {
+            let message = format!(
+                "there is no problem `{}` now: `cairn health list` shows the problems",
+                mutes::name(&key)
+            );
+            return Err(Refusal::new(Code::InvalidArgument, message));
+        }
+        Ok(MuteProblem {
+            key,
+            duration_ms,
+            reason: why,
+            extents,
+        }
+        .into())
+    };
+    let response = call.propose(make, move |_, cluster| {
+        // A command applied in the same batch may already have ended the mute.
+        let mute = cluster.state.settings().mutes.get(&muted);
+        mute.map(|mute| to_mute(&muted, mute)).unwrap_or_default()
+    });
+    response.await
+}
+
+pub(super) async fn unmute_problem(
+    call: Call,
+    request: admin::UnmuteProblemRequest,
+) -> Result<admin::UnmuteProblemResponse, Status> {
+    let end = EndMute {
+        key: (request.code, request.subject),
+        until_ms: None,
+        cause: "an operator has ended the mute".into(),
+    };
+    call.propose(|_, _| Ok(end.into()), |_, _| admin::UnmuteProblemResponse {})
+        .await
+}

@@ -1,0 +1,76 @@
+//! The gRPC service `Upgrades`: shows the versions of all processes, reserves restarts and finishes an upgrade.
+
+use std::collections::BTreeSet;
+
+use cairn_api::admin::*;
+use cairn_meta::convert::invalid;
+use cairn_meta::limits::RESTART_RESERVED_MS;
+use cairn_meta::queries::upgrade::upgrade;
+use cairn_meta::state::command::Command;
+use cairn_meta::state::restarts::{CancelRestart, ReserveRestart};
+use tonic::Status;
+
+use crate::api::call::Call;
+
+service! {
+    "cairn.admin.v1.Upgrades" {
+        GetUpgrade: unary(get_upgrade),
+        ReserveRestart: unary(reserve_restart),
+        CancelRestart: unary(cancel_restart),
+        FinishUpgrade: unary(finish_upgrade),
+    }
+}
+
+async fn get_upgrade(call: Call, request: GetUpgradeRequest) -> Result<Upgrade, Status> {
+    call.read(move |cluster, _| cluster.check_leader().map(|()| upgrade(cluster, &request.after)))
+        .await
+}
+
+async fn reserve_restart(call: Call, request: ReserveRestartRequest) -> Result<Restart, Status> {
+    let servers = call.read(move |cluster, _| cluster.servers_on(&request.host)).await?;
+    let mut reservation = ReserveRestart {
+        servers: servers.clone(),
+        token: request.token,
+        duration_ms: RESTART_RESERVED_MS,
+        allow_pause: request.allow_pause,
+        unresponsive: BTreeSet::new(),
+    };
+    let reserved = call.propose(
+        move |cluster, _| {
+            if reservation.token == 0 {
+                return Err(invalid("a reservation needs a random token"));
+            }
+            if !cluster.state.has_granted(&reservation) {
+                cluster.check_restart_of(&reservation)?;
+            }
+            reservation
+                .unresponsive
+                .extend(cluster.leader.unresponsive(cluster.state, cluster.now));
+            Ok(reservation.into())
+        },
+        move |_, cluster| cluster.describe_restart(&servers),
+    );
+    reserved.await
+}
+
+async fn cancel_restart(call: Call, request: CancelRestartRequest) -> Result<Restart, Status> {
+    let servers = call.read(move |cluster, _| cluster.servers_on(&request.host)).await?;
+    let cancel = CancelRestart {
+        servers: servers.clone(),
+    };
+    call.propose(
+        |_, _| Ok(cancel.into()),
+        move |_, cluster| cluster.describe_restart(&servers),
+    )
+    .await
+}
+
+async fn finish_upgrade(call: Call, _: FinishUpgradeRequest) -> Result<FinishUpgradeResponse, Status> {
+    let finished = call.propose(
+        |cluster, _| cluster.finish_upgrade().map(Command::from),
+        |_, cluster| FinishUpgradeResponse {
+            feature_level: cluster.state.feature_level().0,
+        },
+    );
+    finished.await
+}

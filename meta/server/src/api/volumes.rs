@@ -1,0 +1,532 @@
+//! The gRPC service `Volumes`: creates, lists, changes, clones and deletes volumes, and manages the trash and the
+//! snapshot schedules.
+
+use std::ops::Bound::{Excluded, Included};
+
+use cairn_api::admin;
+use cairn_api::admin::*;
+use cairn_api::names::METADATA;
+use cairn_meta::convert::to_schedule;
+use cairn_meta::convert::{invalid, page_size, parse, spread, to_failure_domain, to_placement, to_volume, volume_key};
+use cairn_meta::leader::ClusterView;
+use cairn_meta::leader::readers::check_not_open;
+use cairn_meta::limits::{DEFAULT_REPLICAS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX};
+use cairn_meta::queries::snapshots::layer_of;
+use cairn_meta::queries::volumes::with_usage;
+use cairn_meta::state::access::{Access, Rpc};
+use cairn_meta::state::command::{Command, VolumeRef};
+use cairn_meta::state::labels::Edits;
+use cairn_meta::state::{Outcome, Refusal, State, command, history, labels};
+use cairn_meta::{health, queries};
+use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::layout::Layout;
+use cairn_proto::limits::CHUNK_BYTES;
+use prost::Message as _;
+use tonic::Status;
+
+use crate::api::call::{Call, refusal_status};
+use crate::api::recovery;
+
+service! {
+    "cairn.admin.v1.Volumes" {
+        CreateVolume: unary(create_volume),
+        GetVolume: unary(get_volume),
+        ListVolumes: unary(list_volumes),
+        ResizeVolume: unary(resize_volume),
+        EvictVolume: unary(evict_volume),
+        UpdateVolume: unary(update_volume),
+        SetVolumeLimits: unary(set_volume_limits),
+        RekeyVolume: unary(rekey_volume),
+        CloneVolume: unary(clone_volume),
+        FlattenVolume: unary(flatten_volume),
+        TrashVolume: unary(trash_volume),
+        RestoreVolume: unary(restore_volume),
+        PurgeVolume: unary(purge_volume),
+        DeleteVolume: unary(delete_volume),
+        ListTrash: unary(list_trash),
+        ChangeSchedules: unary(change_schedules),
+        ListSchedules: unary(list_schedules),
+    }
+}
+
+pub(crate) fn volume_of(outcome: Outcome) -> admin::Volume {
+    match outcome {
+        Outcome::Volume(id, volume) => to_volume(id, &volume),
+        other => unreachable!("not the outcome of a command on a volume: {other:?}"),
+    }
+}
+
+pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<admin::Volume, Status> {
+    let command = command.into();
+    call.propose(|_, _| Ok(command), |outcome, _| volume_of(outcome)).await
+}
+
+async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    let create =
+        move |cluster: &ClusterView<'_>, access: &Access| creation(request, cluster, access).map(Command::from);
+    call.propose(create, created).await
+}
+
+fn creation(
+    mut request: CreateVolumeRequest,
+    cluster: &ClusterView<'_>,
+    access: &Access,
+) -> Result<command::CreateVolume, Refusal> {
+    if !request.profile.is_empty() {
+        if (request.replicas, request.write_quorum, request.failure_domain) != (0, 0, 0) {
+            return Err(invalid(
+                "a profile sets the replicas, the write quorum and the failure domain: leave them out",
+            ));
+        }
+        let profile = cluster.state.profile(&request.profile)?;
+        (request.replicas, request.write_quorum) = (profile.replicas.into(), profile.write_quorum.into());
+        request.set_failure_domain(to_failure_domain(profile.spread));
+    }
+    let replicas = if request.replicas == 0 {
+        DEFAULT_REPLICAS.into()
+    } else {
+        request.replicas
+    };
+    let quorum = if request.write_quorum == 0 {
+        replicas / 2 + 1
+    } else {
+        request.write_quorum
+    };
+    if !request.group_bytes.is_multiple_of(CHUNK_BYTES) {
+        return Err(invalid("a group consists of chunks: give it a multiple of 64 MiB"));
+    }
+    cluster.check_ids_are_new()?;
+    let tenant = match (request.name.split_once('/'), &access.tenants[..]) {
+        _ if !request.tenant.is_empty() => request.tenant,
+        (Some((tenant, _)), _) => tenant.to_string(),
+        (None, [only]) => only.clone(),
+        (None, _) => String::new(),
+    };
+    Ok(command::CreateVolume {
+        name: cairn_api::names::full_name(&tenant, &request.name),
+        tenant,
+        size_bytes: request.size_bytes,
+        layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
+        replicas: to_u8(replicas, "number of replicas")?,
+        write_quorum: to_u8(quorum, "write quorum")?,
+        allow_single_replica: request.allow_single_replica,
+        waits_when_full: parse_on_full(request.on_full)?.unwrap_or(false),
+        kek: request.kek,
+        spread: spread(request.failure_domain)?,
+        shared: request.shared,
+        labels: request.labels,
+        profile: request.profile,
+        force: request.force,
+        silent: Vec::new(),
+    })
+}
+
+fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
+    let volume = volume_of(outcome);
+    Volume {
+        replicas_missing: Some(cluster.state.replicas_missing(VolumeId(volume.id)) as u32),
+        coverage: queries::space::coverage(cluster.state, VolumeId(volume.id)),
+        medium: cluster.state.medium_of(VolumeId(volume.id)).map(|it| it.to_string()),
+        ..volume
+    }
+}
+
+/// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
+/// unspecified.
+fn parse_on_full(on_full: i32) -> Result<Option<bool>, Refusal> {
+    let on_full = OnFull::try_from(on_full).map_err(|_| invalid("`on_full` is unknown: say `error` or `wait`"))?;
+    Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
+}
+
+/// Converts a request field to `u8`. `what` names the field in the error if `number` is too large.
+pub(super) fn to_u8(number: u32, what: &str) -> Result<u8, Refusal> {
+    u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
+}
+
+async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume, Status> {
+    let wanted = request.source.unwrap_or_default();
+    let mut new = request.volume.unwrap_or_default();
+    let read = call.read(move |cluster, access| {
+        let (id, source) = cluster.volume_of(access, Rpc::CloneVolume, &wanted)?;
+        let is_named = !request.present_state || wanted.layer.is_some() || !wanted.name.is_empty();
+        let layer = is_named.then(|| layer_of(source, &wanted)).transpose()?;
+        if new.size_bytes == 0 {
+            let snapshot = layer.map(|layer| source.snapshot(layer)).transpose()?;
+            new.size_bytes = snapshot.map_or(source.size_bytes, |it| it.size_bytes);
+        }
+        let is_explicit = !new.profile.is_empty() || (new.replicas, new.write_quorum, new.failure_domain) != (0, 0, 0);
+        if !is_explicit && cluster.state.profile(&source.profile).is_ok() {
+            new.profile.clone_from(&source.profile);
+        }
+        if new.profile.is_empty() && (new.replicas, new.write_quorum) == (0, 0) {
+            (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
+        }
+        if new.tenant.is_empty() && !new.name.contains('/') && access.permits(Rpc::CreateVolume, &source.tenant, false)
+        {
+            new.tenant.clone_from(&source.tenant);
+        }
+        let has_spread = new.failure_domain != 0 || !new.profile.is_empty();
+        let spread = cluster.state.spread_of(source);
+        if new.on_full == 0 && source.waits_when_full {
+            new.set_on_full(OnFull::Wait);
+        }
+        let mut volume = creation(new, cluster, access)?;
+        if !has_spread {
+            volume.spread = spread;
+        }
+        Ok(match layer {
+            Some(layer) if !request.present_state => Command::from(command::CloneVolume {
+                source: (id, layer),
+                volume,
+            }),
+            taken => Command::from(command::CloneHead {
+                source: id,
+                taken,
+                volume,
+            }),
+        })
+    });
+    let command = read.await?;
+    call.propose(|_, _| Ok(command), created).await
+}
+
+async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
+    let selector = call.target_volume(request.volume)?;
+    let read = call.read(move |cluster, _| {
+        let (id, volume) = cluster.state.find_live(&selector)?;
+        let is_under_way = volume.history.flatten && volume.holder.is_some();
+        if volume.history.origin.is_some() && !is_under_way {
+            cluster.state.check_space(id, FLATTEN_FREE_PERCENT_MIN)?;
+        }
+        Ok((to_volume(id, volume), queries::volumes::flattened_bytes(cluster, id)))
+    });
+    let (mut volume, flattened_bytes) = read.await?;
+    if volume.origin.is_some() && !volume.flatten {
+        volume = change_volume(
+            &call,
+            command::FlattenVolume {
+                volume: VolumeRef::Id(VolumeId(volume.id)),
+            },
+        )
+        .await?;
+    }
+    Ok(FlattenVolumeResponse {
+        volume: Some(volume),
+        flattened_bytes,
+    })
+}
+
+async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume, Status> {
+    let selector = call.target_volume(request.volume)?;
+    let read = call.read(move |cluster, access| {
+        let id = cluster.state.find(&selector)?.0;
+        let mut volume = with_usage(cluster, id);
+        if request.details && cluster.may_access(access, Rpc::GetGroups, id) {
+            volume.health = health::volumes::volume(cluster, id);
+            volume.placement = Some(to_placement(cluster, id));
+        }
+        if let Some(origin) = volume.origin.as_mut().filter(|_| request.details) {
+            let source = cluster.state.volumes().get(&VolumeId(origin.volume_id));
+            let source = source.filter(|source| access.permits_volume(Rpc::ListSnapshots, source, false));
+            origin.name = source.and_then(|source| {
+                let snapshot = source.history.snapshots.get(&Layer(origin.layer))?;
+                Some(format!(
+                    "{}@{}",
+                    source.api_name(VolumeId(origin.volume_id)),
+                    snapshot.name
+                ))
+            });
+        }
+        Ok(volume)
+    });
+    read.await
+}
+
+async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let size_bytes = request.size_bytes;
+    let grow = command::GrowVolume {
+        force: request.force,
+        volume,
+        size_bytes,
+        silent: Vec::new(),
+    };
+    call.propose(|_, _| Ok(grow.into()), created).await
+}
+
+async fn set_volume_limits(mut call: Call, request: SetVolumeLimitsRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let set = move |cluster: &ClusterView<'_>, _: &Access| {
+        let old = if request.clear {
+            Default::default()
+        } else {
+            cluster.state.find(&volume)?.1.qos.own
+        };
+        let own = request.limits.unwrap_or_default().applied_to(old);
+        Ok(command::SetVolumeLimits { volume, own }.into())
+    };
+    call.propose(set, |outcome, _| volume_of(outcome)).await
+}
+
+async fn evict_volume(mut call: Call, request: EvictVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let turn = cairn_proto::ids::GuestTurn(request.guest_turn);
+    change_volume(&call, command::EvictVolume { volume, turn }).await
+}
+
+async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {
+    let rekey = command::RekeyVolume {
+        volume: call.target_volume(request.volume)?,
+        old: volume_key(request.old),
+        new: volume_key(request.new),
+    };
+    change_volume(&call, rekey).await
+}
+
+async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+    let read = call.read(move |cluster, access| {
+        cluster.state.check_not_recovering()?;
+        let all = &cluster.state.lookup().listings;
+        let limit = page_size(request.limit);
+        let listing = if request.scheduled { &all.scheduled } else { &all.live };
+        let from = match request.after < request.prefix {
+            true => Included(request.prefix.clone()),
+            false => Excluded(request.after),
+        };
+        let names = cluster.listed(access, Rpc::ListVolumes, listing, from, limit + 1);
+        let names = names.iter().take_while(|name| name.starts_with(&request.prefix));
+        let (volumes, more) = page_of(cluster, names.map(|name| cluster.state.names()[name]), limit);
+        let found = cluster
+            .state
+            .discovered()
+            .iter()
+            .take(if more { 0 } else { PAGE_VISITS_MAX })
+            .filter(|(_, found)| {
+                let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
+                found.name().unwrap_or_default().starts_with(&request.prefix)
+                    && access.permits(Rpc::ListVolumes, tenant, false)
+            });
+        let not_served = found
+            .take(PAGE_MAX)
+            .map(|(id, found)| recovery::to_found(cluster.state, *id, found));
+        Ok(ListVolumesResponse {
+            volumes,
+            more,
+            not_served: not_served.collect(),
+        })
+    });
+    read.await
+}
+
+async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashResponse, Status> {
+    let read = call.read(move |cluster, access| {
+        cluster.state.check_not_recovering()?;
+        let trash = &cluster.state.lookup().listings.trash;
+        let from = Excluded(VolumeId(request.after));
+        let ids = cluster.listed(access, Rpc::ListTrash, trash, from, PAGE_MAX + 1);
+        let (volumes, more) = page_of(cluster, ids.into_iter(), PAGE_MAX);
+        Ok(ListTrashResponse { volumes, more })
+    });
+    read.await
+}
+
+/// Builds one page of volumes from `ids`, limited to `limit` items and about `PAGE_BYTES_MAX` bytes. Also returns
+/// whether more follow.
+fn page_of(cluster: &ClusterView<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
+    let mut volumes = Vec::new();
+    let mut bytes = 0;
+    for id in ids {
+        if volumes.len() >= limit || bytes >= PAGE_BYTES_MAX {
+            return (volumes, true);
+        }
+        let volume = with_usage(cluster, id);
+        bytes += volume.encoded_len();
+        volumes.push(volume);
+    }
+    (volumes, false)
+}
+
+async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
+    if let Some(shared) = request.shared {
+        return set_shared(call, request, shared).await;
+    }
+    super::backups::check_stores(&call, &request.set_schedules).await?;
+    let step = |step: ImportStep| {
+        let import = history::Import {
+            client: parse(&step.client_id, "the client's id")?,
+            undo: step.undo_layer.map(Layer),
+        };
+        let finish = step.finish;
+        let size_bytes = step.size_bytes;
+        Ok(history::ImportStep {
+            import,
+            finish,
+            size_bytes,
+        })
+    };
+    let update = command::UpdateVolume {
+        import: request.import.map(step).transpose().map_err(refusal_status)?,
+        volume: call.target_volume(request.volume)?,
+        name: request.name,
+        force: request.force,
+        waits_when_full: parse_on_full(request.on_full).map_err(refusal_status)?,
+        profile: request.profile,
+        description: request.description,
+        labels: edits(request.set_labels.into_iter(), request.remove_labels),
+        schedules: edits(
+            request.set_schedules.into_iter().map(schedule),
+            request.remove_schedules,
+        ),
+    };
+    let make = move |cluster: &ClusterView<'_>, _: &Access| {
+        if update.name.is_some() && !update.force {
+            cluster.check_unplugged(&update.volume)?;
+        }
+        Ok(update.into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
+}
+
+/// Changes a volume's `shared` flag, which lets all guests of one export write to the volume. The flag has a Raft
+/// command of its own, so a `request` that also changes other fields is rejected: it could not be applied atomically.
+async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
+    let volume = request.volume.clone();
+    let shared = Some(shared);
+    let force = request.force;
+    if request
+        != (UpdateVolumeRequest {
+            volume,
+            shared,
+            force,
+            ..Default::default()
+        })
+    {
+        return Err(refusal_status(invalid("change `shared` in a request of its own")));
+    }
+    let volume = call.target_volume(request.volume)?;
+    change_volume(&call, command::SetVolume { volume, shared, force }).await
+}
+
+async fn trash_volume(mut call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let force = request.force;
+    let when_unused = request.when_unused;
+    let make = move |cluster: &ClusterView<'_>, _: &Access| {
+        if !force {
+            check_not_open(cluster, &volume, when_unused)?;
+        }
+
+        Ok(command::TrashVolume {
+            volume,
+            force,
+            when_unused,
+            dead: None,
+        }
+        .into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
+}
+
+async fn delete_volume(mut call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let force = request.force;
+    let make = move |cluster: &ClusterView<'_>, _: &Access| {
+        if !force {
+            check_not_open(cluster, &volume, false)?;
+        }
+        Ok(command::DeleteVolume { volume, force }.into())
+    };
+    call.propose(make, |outcome, _| volume_of(outcome)).await
+}
+
+async fn restore_volume(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let name = request.name;
+    change_volume(&call, command::RestoreVolume { volume, name }).await
+}
+
+async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.target_volume(request.volume)?;
+    let response = call.propose(
+        |cluster, _| {
+            cluster.check_may_delete(cluster.state.find(&volume)?.0)?;
+            let stay = cluster.state.find(&volume)?.1.trash;
+            let cause = "it was purged from the trash".to_string();
+            Ok(command::PurgeVolume {
+                volume,
+                trash_record: stay,
+                cause,
+            }
+            .into())
+        },
+        |outcome, _| volume_of(outcome),
+    );
+    response.await
+}
+
+async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result<Schedules, Status> {
+    super::backups::check_stores(&call, &request.set).await?;
+    let mut set = Vec::new();
+    for on in request.set {
+        let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
+        let label = label.or((on.volume() == METADATA).then_some(("", "")));
+        let (key, value) = label.ok_or_else(|| refusal_status(invalid("write the schedule's label as KEY=VALUE")))?;
+        let key = key.to_string();
+        let value = value.to_string();
+        let (name, schedule) = schedule(on);
+        set.push((name, labels::LabelSchedule { key, value, schedule }));
+    }
+    let change = command::ChangeSchedules {
+        schedules: edits(set.into_iter(), request.remove),
+    };
+    call.propose(|_, _| Ok(change.into()), |_, cluster| label_schedules(cluster.state))
+        .await
+}
+
+async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
+    // Label-based schedules belong to no tenant, so a tenant's credential sees none.
+    let read = call.read(|cluster, access| match access.permits(Rpc::ListSchedules, "", false) {
+        true => Ok(label_schedules(cluster.state)),
+        false => Ok(Schedules::default()),
+    });
+    read.await
+}
+
+fn label_schedules(state: &State) -> Schedules {
+    let schedules = state.label_schedules().iter().map(|(name, on)| Schedule {
+        label: (!on.is_of_metadata()).then(|| format!("{}={}", on.key, on.value)),
+        volume: on.is_of_metadata().then(|| METADATA.to_string()),
+        ..to_schedule(name, &on.schedule)
+    });
+    Schedules {
+        schedules: schedules.collect(),
+    }
+}
+
+fn schedule(
+    Schedule {
+        name,
+        every_ms,
+        keep,
+        lock_ms,
+        freeze,
+        store,
+        ..
+    }: Schedule,
+) -> (String, labels::Schedule) {
+    (
+        name,
+        labels::Schedule {
+            every_ms,
+            keep,
+            lock_ms,
+            freeze,
+            store,
+        },
+    )
+}
+
+pub(super) fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {
+    let removed = remove.into_iter().map(|key| (key, None));
+    removed.chain(set.map(|(key, value)| (key, Some(value)))).collect()
+}

@@ -1,0 +1,189 @@
+//! Automatic local backups of the metadata. Each server keeps one per hour for 2 days, and one per day for 30 days.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, io};
+
+use cairn_trust::atomic_file;
+
+use super::driver::{Handle, unix_ms};
+use crate::config::MetaConfig;
+use crate::log::snapshot_file::PacedWriter;
+use crate::process::lock;
+use cairn_meta::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUPS_KEPT_S};
+use cairn_meta::metadata_backup::Backup;
+
+const DAY_S: u64 = 86_400;
+const SUFFIX: &str = ".backup";
+
+/// Writes and prunes one server's automatic metadata backups. Several servers and clusters may share a backup
+/// directory.
+#[derive(Debug)]
+pub(crate) struct Backups {
+    dirs: Vec<PathBuf>,
+    /// Prefix of the backup file names, which is followed by the Unix time in seconds.
+    prefix: String,
+    started_s: u64,
+    /// Unix time in seconds at which all directories last received a backup. `None` before the first attempt.
+    newest_s: Mutex<Option<u64>>,
+}
+
+impl Backups {
+    pub(crate) fn new(config: &MetaConfig, member: u64) -> Backups {
+        Backups {
+            dirs: [config.dir.join("backups")]
+                .into_iter()
+                .chain(config.backup_to.clone())
+                .collect(),
+            prefix: format!("{:.8}-meta-{member}-", config.credential.cluster.to_string()),
+            started_s: unix_ms() / 1000,
+            newest_s: Mutex::default(),
+        }
+    }
+
+    /// Writes a metadata backup every hour. Returns only if this server is obsolete, because the cluster's metadata has
+    /// since been recovered on other servers.
+    pub(crate) async fn run(self: Arc<Backups>, handle: Handle) {
+        loop {
+            tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
+            // A server that is superseded, behind or partitioned would stamp an old state with the current time. Doubts
+            // about individual volumes do not stop a backup (rule T1).
+            if handle.succession.is_superseded() {
+                return;
+            }
+            let state = handle.read_local(|leader, cx| {
+                let cluster = leader.view(cx);
+                let is_current = cluster.status.leader != 0
+                    && cluster.state.cluster().is_some()
+                    && cluster.check_ids_are_new().is_ok();
+                // A clock that is far ahead would make all earlier backups seem too old.
+                let now_ms = cluster.clocks().expiry_ms();
+                Ok((is_current && !cluster.state.is_recovering()).then(|| Backup {
+                    time_ms: now_ms,
+                    state: cluster.state.clone(),
+                }))
+            });
+            let Ok(Some(backup)) = state.await else {
+                continue;
+            };
+            let backups = self.clone();
+            let stored = tokio::task::spawn_blocking(move || backups.store(backup.time_ms / 1000, &backup));
+            if let Ok(newest_s) = stored.await {
+                // If the driver is overloaded, it learns of the next backup, long before this one counts as old.
+                let _ = handle
+                    .read_local(move |leader, _| {
+                        leader.record_metadata_backup(newest_s * 1000);
+                        Ok(())
+                    })
+                    .await;
+            }
+            tokio::time::sleep(Duration::from_secs(BACKUP_INTERVAL_S - BACKUP_CHECK_S)).await;
+        }
+    }
+
+    /// Writes `backup` to all directories, and logs any errors. Returns the Unix time in seconds at which all of them last
+    /// received a backup.
+    fn store(&self, now_s: u64, backup: &Backup) -> u64 {
+        // Create only the server's own directory. A missing `backup_to` may be a disk that is not mounted.
+        let _ = fs::create_dir(&self.dirs[0]);
+        let mut newest_s = now_s;
+        for dir in &self.dirs {
+            if let Err(error) = self.store_in(dir, now_s, backup) {
+                tracing::error!("can't keep a backup in {}: {error}", dir.display());
+                let before = self.times(dir).last().copied().or(*lock(&self.newest_s));
+                newest_s = newest_s.min(before.unwrap_or(self.started_s));
+            }
+        }
+        *lock(&self.newest_s) = Some(newest_s);
+        metrics::gauge!("cairn_meta_backup_timestamp_seconds").set(newest_s as f64);
+        newest_s
+    }
+
+    fn store_in(&self, dir: &Path, now_s: u64, backup: &Backup) -> io::Result<()> {
+        let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
+        atomic_file::write_with(&path(now_s), 0o600, &|file| {
+            backup.write(&mut PacedWriter::new(file, None))
+        })?;
+        let mut periods = BTreeSet::new();
+        // Keep the oldest backup of each period: it may be the last one before a disaster.
+        for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
+            let age_s = now_s.saturating_sub(time_s);
+            let period_s = if age_s < BACKUPS_KEPT_S.0 {
+                BACKUP_INTERVAL_S
+            } else {
+                DAY_S
+            };
+            if age_s >= BACKUPS_KEPT_S.1 || !periods.insert((period_s, time_s / period_s)) {
+                fs::remove_file(path(time_s))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn times(&self, dir: &Path) -> BTreeSet<u64> {
+        let names = fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.file_name());
+        names
+            .filter_map(|name| {
+                name.to_str()?
+                    .strip_prefix(&self.prefix)?
+                    .strip_suffix(SUFFIX)?
+                    .parse()
+                    .ok()
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_backups_thin_out_and_a_missing_copy_becomes_a_problem() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = dir.path().join("own");
+        let other = dir.path().join("other");
+        let now = 40 * DAY_S;
+        let dirs = vec![own.clone(), other.clone()];
+        let backups = Backups {
+            dirs,
+            prefix: "a-".into(),
+            started_s: now,
+            newest_s: Mutex::default(),
+        };
+        fs::create_dir(&other).unwrap();
+        for name in (0..now)
+            .step_by(1800)
+            .map(|time| format!("a-{time}"))
+            .chain(["b-1".into()])
+        {
+            fs::write(other.join(name + SUFFIX), "").unwrap();
+        }
+        backups.store(now, &Backup::default());
+        let kept = backups.times(&other);
+        assert_eq!(
+            (kept.range(..=38 * DAY_S).count(), kept.range(38 * DAY_S + 1..).count()),
+            (29, 49)
+        );
+        assert!(other.join("b-1.backup").exists(), "it belongs to another server");
+        assert_eq!(
+            Backup::load(&own.join(format!("a-{now}.backup"))).unwrap(),
+            Backup::default()
+        );
+
+        fs::remove_dir_all(&other).unwrap();
+        let is_old_after = |hours: u64| {
+            let newest_s = backups.store(now + hours * 3600, &Backup::default());
+            now + hours * 3600 - newest_s >= cairn_meta::limits::BACKUP_OLD_S
+        };
+        assert!(!is_old_after(25) && is_old_after(26));
+        fs::create_dir(&other).unwrap();
+        assert!(!is_old_after(27));
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads and atomically replaces small checksummed files. Layout: magic (8 bytes), `u16` format, body, `u32` CRC-32 of
+//! all preceding bytes.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+
+use cairn_proto::codec::{Put, Reader};
+
+use cairn_meta::log::LogError;
+
+/// Atomically replaces the file `name` in `dir`. Durable on return; a crash leaves either the old or the new file.
+pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
+    let mut bytes = magic.to_vec();
+    bytes.put_u16(format);
+    bytes.put_bytes(body);
+    bytes.put_u32(crc32fast::hash(&bytes));
+    let new = dir.join(format!("{name}.new"));
+    let path = dir.join(name);
+    let write = || {
+        let mut file = cairn_trust::atomic_file::no_follow()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        std::fs::rename(&new, &path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|error| LogError::io(format!("write {}", path.display()), error))
+}
+
+/// Reads the file `name` in `dir`, verifies its checksum, magic and format, and returns its body. Returns `None` if the
+/// file does not exist.
+pub(crate) fn read(dir: &Path, name: &str, magic: &[u8; 8], format: u16) -> Result<Option<Vec<u8>>, LogError> {
+    let path = dir.join(name);
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(LogError::io(format!("read {}", path.display()), error)),
+    };
+    let damaged = |why: &str| LogError::damaged(format!("{} ({why})", path.display()));
+    let (body, checksum) = bytes
+        .split_last_chunk::<4>()
+        .ok_or_else(|| damaged("it is too short"))?;
+    if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
+        return Err(damaged("its checksum does not match"));
+    }
+    let mut reader = Reader::new(body);
+    if reader.bytes(8).ok() != Some(magic) {
+        return Err(damaged("it is something else"));
+    }
+    let found = reader.u16().map_err(|_| damaged("it is too short"))?;
+    if found != format {
+        let what = format!(
+            "{} has format {found}, this version reads {format}: run the version that wrote it",
+            path.display()
+        );
+        return Err(LogError::Foreign { what });
+    }
+    Ok(Some(reader.bytes(reader.remaining()).unwrap_or_default().to_vec()))
+}

@@ -1,0 +1,383 @@
+//! Starts and stops the metadata server process: opens the Raft log, and runs the driver thread, the gRPC services and
+//! the connections to the other members.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::audit::AuditLog;
+use crate::backups::Backups;
+use crate::driver::{Driver, Event, ExitReason, Handle, LocalMember};
+use crate::signer::Signer;
+use crate::succession::Succession;
+use crate::transport::Transport;
+use cairn_api::client::Boxed;
+use cairn_api::internal::AddMemberRequest;
+use cairn_api::{Code, MetaClient};
+use cairn_http::{MetricsError, serve_metrics};
+use cairn_proto::level::FEATURE_LEVEL;
+use cairn_trust::{Credential, random};
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::api::call::ServiceContext;
+use crate::api::metered::MeteredService;
+use crate::config::MetaConfig;
+use crate::log::sled::{Identity, SledLogStore};
+use crate::{bootstrap, discovery, driver, listener, signer};
+use cairn_meta::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
+use cairn_meta::log::{LogContents, LogError};
+use cairn_meta::raft::{MetaNode, NodeConfig, NodeError};
+use cairn_meta::state::Refusal;
+use cairn_meta::state::devices::is_address;
+use cairn_meta::state::upgrade::Program;
+
+/// Time that in-flight requests get to finish during shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// HTTP/2 keepalive for client connections: the ping interval, and the timeout for the response.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
+/// Delay between attempts to join a cluster.
+const JOIN_PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) const REPLACED_KEY: &str =
+    "this cluster key was replaced: use a file that `cairn access rotate-root` has written";
+
+/// The reason why a metadata server failed to start or has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum MetaError {
+    /// The configuration or an argument is invalid.
+    #[error("{0}")]
+    Config(String),
+    /// A new cluster cannot be created in this directory, because it already contains metadata.
+    #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
+    AlreadyExists(PathBuf),
+    /// The server cannot listen on its address.
+    #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
+    Listen(SocketAddr, #[source] std::io::Error),
+    /// The server's data directory or Raft log cannot be used.
+    #[error("{0}")]
+    Log(#[from] LogError),
+    /// The Raft node has stopped with an error.
+    #[error("{0}")]
+    Node(#[source] NodeError),
+    /// The metrics endpoint cannot be started.
+    #[error("{0}")]
+    Metrics(#[source] MetricsError),
+    /// The server with this id was removed from the cluster.
+    #[error("metadata server {0} was removed from the cluster: its directory is of no use any more")]
+    Removed(u64),
+    /// The other metadata servers have rejected this one as a member.
+    #[error("{0}")]
+    Rejected(String),
+    /// The gRPC service or the driver thread has exited unexpectedly.
+    #[error("the metadata service has ended: {0}")]
+    Service(String),
+}
+
+impl MetaError {
+    /// Whether the error means that this binary does not support the cluster's feature level (the version of its data
+    /// formats), so that a different version of Cairn must run on this host.
+    pub fn needs_other_version(&self) -> bool {
+        matches!(
+            self,
+            MetaError::Node(NodeError::Level(_)) | MetaError::Log(LogError::Level(..))
+        )
+    }
+}
+
+/// Runs a metadata server until `shutdown` completes. While there is no leader, it searches for the other members at
+/// the addresses configured in `listed`. `files` delivers the credential file again whenever its cluster key changes.
+///
+/// # Errors
+/// The server could not start or had to stop. [`MetaError`] describes the reason.
+pub async fn run(
+    config: MetaConfig,
+    listed: MetaClient,
+    files: watch::Receiver<Credential>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
+    let listener = TcpListener::bind(config.listen)
+        .await
+        .map_err(|error| MetaError::Listen(config.listen, error))?;
+    boxed(listener, config, listed, files, Box::pin(shutdown)).await
+}
+
+/// Like [`run`], but uses an already bound `listener`, and takes the other members' addresses from the credential.
+///
+/// # Errors
+/// Fails in the same cases as [`run`].
+pub async fn run_on(
+    listener: TcpListener,
+    config: MetaConfig,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
+    let listed = MetaClient::of(&config.credential);
+    let (_, files) = watch::channel(config.credential.clone());
+    boxed(listener, config, listed, files, Box::pin(shutdown)).await
+}
+
+#[inline(never)]
+fn boxed(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    files: watch::Receiver<Credential>,
+    shutdown: Boxed<'_, ()>,
+) -> Boxed<'_, Result<(), MetaError>> {
+    Box::pin(run_until(listener, config, listed, files, shutdown))
+}
+
+async fn run_until(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    files: watch::Receiver<Credential>,
+    shutdown: Boxed<'_, ()>,
+) -> Result<(), MetaError> {
+    check(&config)?;
+    cairn_wire::tcp::raise_backlog(&listener).map_err(|error| MetaError::Listen(config.listen, error))?;
+    let credential = &config.credential;
+    let Some(signer) = Signer::new(files, listed.identity().clone()) else {
+        return Err(MetaError::Config(format!(
+            "the credential `{}` lacks the cluster key: on a metadata host, create one with --role meta",
+            credential.name
+        )));
+    };
+    let identity = signer.identity().clone();
+    let _metrics = match config.metrics_listen.clone() {
+        Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
+        None => None,
+    };
+    let configured = config.clone();
+    let opened = tokio::task::spawn_blocking(move || open(&configured)).await;
+    let (node, Identity { id, directory }) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
+    let known = node.state().members().get(&id);
+    let local = LocalMember {
+        id,
+        address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
+        directory,
+        dir: config.dir.clone(),
+        program: Program {
+            host: cairn_api::host_name(),
+            version: cairn_api::version().to_string(),
+            level: FEATURE_LEVEL,
+            run: u64::from_le_bytes(*random()),
+        },
+        identity,
+    };
+    tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starts");
+    let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
+    let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
+    let audit = config.audit_log.as_ref().map(|path| {
+        AuditLog::open(path, directory, handle.audit_limiter.clone())
+            .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
+    });
+    let transport = Transport::new(handle.clone(), local.clone());
+    let backups = Arc::new(Backups::new(&config, id));
+    let driver = Driver::new(local.clone(), node, events, transport, &handle, audit.transpose()?);
+    let (ended, end) = oneshot::channel();
+    let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
+        // The receiver is gone if the gRPC service exited first.
+        let _ = ended.send(driver.run());
+    });
+    let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(backups.run(handle.clone()));
+    tasks.spawn(discovery::run(listed, local.identity.clone(), handle.clone()));
+    match join_at {
+        Some(others) => tasks.spawn(join(others, local.clone(), handle.clone())),
+        None => tasks.spawn(exchange_incarnations(
+            credential.meta.clone(),
+            local.clone(),
+            handle.clone(),
+        )),
+    };
+    let result = serve(listener, &local, handle.clone(), end, shutdown).await;
+    drop(tasks);
+    stop(handle, thread).await;
+    result
+}
+
+/// Stops the driver thread and waits for it to exit, which releases the data directory.
+async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
+    let joined = tokio::task::spawn_blocking(move || {
+        let mut event = Event::Stop;
+        while !thread.is_finished() {
+            match handle.try_send(event) {
+                Ok(()) => break,
+                Err(refusal) if refusal.code == Code::Internal => break,
+                // The queue is full. Retry, because the driver is draining it.
+                Err(_) => std::thread::yield_now(),
+            }
+            event = Event::Stop;
+        }
+        thread.join()
+    });
+    if !matches!(joined.await, Ok(Ok(()))) {
+        tracing::error!("the thread of the metadata server has panicked");
+    }
+}
+
+fn check(config: &MetaConfig) -> Result<(), MetaError> {
+    if config.advertise.is_empty() {
+        Ok(())
+    } else {
+        check_address(&config.advertise)
+    }
+}
+
+pub(crate) fn check_address(address: &str) -> Result<(), MetaError> {
+    if is_address(address) {
+        return Ok(());
+    }
+    Err(MetaError::Config(format!(
+        "`{}` is not an address where metadata servers find each other: write host:port",
+        address.escape_debug()
+    )))
+}
+
+/// Returns the address at which other processes reach this server. `known` is the address recorded in the replicated
+/// state, used if the configuration gives no specific one.
+fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
+    let local = listener
+        .local_addr()
+        .map_err(|error| MetaError::Listen(config.listen, error))?;
+    match known {
+        _ if !config.advertise.is_empty() => Ok(config.advertise.clone()),
+        _ if !local.ip().is_unspecified() => Ok(local.to_string()),
+        Some(known) => Ok(known.to_string()),
+        None => Err(MetaError::Config(format!(
+            "{local} does not say where the others find this metadata server: set `advertise`"
+        ))),
+    }
+}
+
+/// Opens the data directory and creates the Raft node. Only a server that is joining a cluster may initialize an empty
+/// directory.
+fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
+    let dir = config.dir.display();
+    let fail = |message: String| Err(MetaError::Config(message));
+    let empty = format!(
+        "{dir} holds no metadata: `cairn meta init` creates a cluster, `cairn serve meta --join --id N` joins one, and \
+         `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
+    );
+    if config.join.is_none() && !bootstrap::is_used(&config.dir) {
+        return fail(empty);
+    }
+    let mut log = SledLogStore::open(&config.dir)?;
+    bootstrap::finish(&config.dir, &mut log)?;
+    let identity = match (log.identity(), config.id) {
+        (Some(Identity { id, .. }), Some(configured)) if id != configured => {
+            return fail(format!(
+                "{dir} belongs to metadata server {id}, not {configured}: give each one its own directory"
+            ));
+        }
+        (Some(identity), _) => identity,
+        (None, Some(id)) if config.join.is_some() => {
+            let identity = new_directory(id)?;
+            log.initialise(identity, &LogContents::default())?;
+            identity
+        }
+        (None, _) => return fail(empty),
+    };
+    let settings = NodeConfig {
+        audit: config.audit_log.is_some(),
+        planted: config.planted,
+        ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
+    };
+    let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
+    match (node.state().cluster(), config.credential.cluster) {
+        (Some(own), configured) if own != configured => fail(format!(
+            "this credential is for cluster {configured}, {dir} is of {own}: use another credential"
+        )),
+        (None, _) if config.join.is_none() => fail(empty),
+        _ if signer::effective_credential(&config.credential, node.state().root()).is_none() => {
+            fail(REPLACED_KEY.to_string())
+        }
+        _ => Ok((node, identity)),
+    }
+}
+
+pub(crate) fn new_directory(id: u64) -> Result<Identity, MetaError> {
+    if id == 0 {
+        return Err(MetaError::Config("a metadata server needs an id above 0".to_string()));
+    }
+    let directory = u64::from_le_bytes(*random()).max(1);
+    Ok(Identity { id, directory })
+}
+
+/// Exchanges cluster incarnation numbers, which every metadata recovery raises, with the servers at `others`. Any
+/// server left over from before a recovery thereby learns that it is superseded, and stops serving.
+async fn exchange_incarnations(others: Vec<String>, local: LocalMember, handle: Handle) {
+    handle
+        .succession
+        .compare(&MetaClient::new(others, local.identity))
+        .await;
+}
+
+/// Retries `AddMember` until the cluster accepts this server or rejects its id.
+async fn join(others: Vec<String>, local: LocalMember, handle: Handle) {
+    let client = MetaClient::new(others, local.identity);
+    handle.succession.compare(&client).await;
+    let request = AddMemberRequest {
+        id: local.id,
+        address: local.address,
+        directory: local.directory,
+    };
+    while let Err(error) = client.add_member(request.clone()).await {
+        tracing::error!("can't be added to the cluster: {error}");
+        if matches!(error.code, Code::InvalidMember | Code::FeatureLevel) {
+            // If the queue is full, the next attempt reports the rejection again.
+            let _ = handle.try_send(Event::Rejected(Refusal::new(error.code, error.message)));
+        }
+        tokio::time::sleep(JOIN_PAUSE).await;
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+async fn serve(
+    listener: TcpListener,
+    local: &LocalMember,
+
+    handle: Handle,
+    end: oneshot::Receiver<ExitReason>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), MetaError> {
+    let calls = ServiceContext::new(handle.clone(), local.id, local.identity.clone(), &local.dir);
+    let (admitted, connections) = mpsc::channel(1);
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = tonic::transport::Server::builder()
+        .concurrency_limit_per_connection(RPCS_PER_CONNECTION_MAX as usize)
+        .max_concurrent_streams(RPCS_PER_CONNECTION_MAX)
+        .initial_stream_window_size(RPC_WINDOW_BYTES)
+        .http2_keepalive_interval(Some(KEEPALIVE.0))
+        .http2_keepalive_timeout(Some(KEEPALIVE.1))
+        .serve_with_incoming_shutdown(MeteredService::new(&calls), ReceiverStream::new(connections), async {
+            // Stop whether the signal was sent or its sender was dropped.
+            let _ = stopped.await;
+        });
+    tokio::pin!(server, shutdown, end);
+    let result = tokio::select! {
+        ended = &mut end => Err(match ended {
+            Ok(ExitReason::Removed) => MetaError::Removed(local.id),
+            Ok(ExitReason::Rejected(refusal)) => MetaError::Rejected(refusal.message),
+            Ok(ExitReason::Failed(error)) => MetaError::Node(error),
+            Ok(ExitReason::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
+        }),
+        result = &mut server => {
+            return Err(MetaError::Service(result.err().map_or("it closed".to_string(), |error| error.to_string())));
+        }
+        () = listener::run(listener, local.identity.clone(), admitted) => unreachable!("the gate never ends"),
+        () = &mut shutdown => Ok(()),
+    };
+    handle.begin_shutdown().await;
+    drop(stop);
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
+    result
+}

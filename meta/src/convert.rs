@@ -1,0 +1,644 @@
+//! Conversions between the records of the replicated state and the gRPC messages.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use cairn_api::admin::*;
+use cairn_api::internal::RevokedList;
+use cairn_api::{Code, FreeText, admin, internal};
+use cairn_proto::checksum::element_hash;
+use cairn_proto::ids::*;
+use cairn_proto::ids::{ClientId, DeviceId, DeviceUuid, NodeId, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
+use cairn_proto::volume_report::VolumeReport;
+
+use crate::leader::ClusterView;
+use crate::leader::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
+use crate::leader::heal::{AttachmentReport, GroupReport, Progress};
+use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
+use crate::state::command::{DeviceReport, VolumeRef};
+use crate::state::model::{DeviceState, Group, Holder, Node, Spread, Volume};
+use crate::state::principals::Principal;
+use crate::state::{Refusal, State, events, labels, model};
+
+pub fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, message)
+}
+
+/// Returns the page size for a requested `limit`: at most `PAGE_MAX`, which is also the default if `limit` is 0.
+pub fn page_size(limit: u32) -> usize {
+    if limit == 0 {
+        PAGE_MAX
+    } else {
+        (limit as usize).min(PAGE_MAX)
+    }
+}
+
+pub fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
+    bytes
+        .try_into()
+        .map_err(|_| invalid(format!("{what} has {} bytes, not 16", bytes.len())))
+}
+
+/// Parses a UUID from `text`. `what` names the field in the error message.
+pub fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Refusal> {
+    text.parse()
+        .map_err(|_| invalid(format!("{what} is `{text:.64}`, which is no UUID")))
+}
+
+pub fn request_id(text: &str) -> Result<[u8; 16], Refusal> {
+    parse(text, "the request's id").map(|id: ClientId| id.0)
+}
+
+pub fn uuid_text(bytes: [u8; 16]) -> String {
+    ClientId(bytes).to_string()
+}
+
+/// Converts an empty string to `None`. The state stores absent strings as empty ones.
+pub fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_string())
+}
+
+pub fn client_id(bytes: &[u8]) -> Result<ClientId, Refusal> {
+    uuid(bytes, "the client's id").map(ClientId)
+}
+
+pub fn run_id(bytes: &[u8]) -> Result<[u8; 16], Refusal> {
+    uuid(bytes, "the run's id")
+}
+
+pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, Refusal> {
+    if bytes.is_empty() {
+        Ok(None)
+    } else {
+        uuid(bytes, "the cluster's id").map(|id| Some(ClusterId(id)))
+    }
+}
+
+pub fn device_id(id: Option<&internal::DeviceId>) -> Result<DeviceId, Refusal> {
+    let id = id.ok_or_else(|| invalid("a device's id is missing"))?;
+    DeviceId::try_from(id).map_err(|error| invalid(error.to_string()))
+}
+
+pub fn device_ids(ids: &[internal::DeviceId]) -> Result<Vec<DeviceId>, Refusal> {
+    ids.iter().map(|id| device_id(Some(id))).collect()
+}
+
+pub fn generation(number: u32) -> Result<Generation, Refusal> {
+    Generation::new(number).ok_or_else(|| {
+        invalid(format!(
+            "{number} is no generation: the last one is {}",
+            Generation::MAX
+        ))
+    })
+}
+
+pub fn group_index(number: u32) -> Result<GroupIndex, Refusal> {
+    u8::try_from(number)
+        .map(GroupIndex)
+        .map_err(|_| invalid(format!("there is no group {number}")))
+}
+
+pub fn selector(volume: Option<admin::VolumeSelector>) -> Result<VolumeRef, Refusal> {
+    match volume.and_then(|volume| volume.by) {
+        Some(admin::volume_selector::By::Id(id)) => Ok(VolumeRef::Id(VolumeId(id))),
+        Some(admin::volume_selector::By::Name(name)) if name.len() <= 4096 => Ok(VolumeRef::Name(name)),
+        Some(admin::volume_selector::By::Name(_)) => Err(invalid("the volume's name is too long")),
+        None => Err(invalid("say which volume, by id or by name")),
+    }
+}
+
+pub fn volume_key(key: Option<admin::VolumeKey>) -> model::VolumeKey {
+    let admin::VolumeKey { kek, wrapped } = key.unwrap_or_default();
+    model::VolumeKey { kek, wrapped }
+}
+
+pub fn spread(number: i32) -> Result<Spread, Refusal> {
+    match admin::FailureDomain::try_from(number) {
+        Ok(admin::FailureDomain::Unspecified | admin::FailureDomain::Host) => Ok(Spread::Host),
+        Ok(admin::FailureDomain::Device) => Ok(Spread::Device),
+        Ok(admin::FailureDomain::Rack) => Ok(Spread::Rack),
+        Ok(admin::FailureDomain::Room) => Ok(Spread::Room),
+        Err(_) => Err(invalid(format!("this version knows no failure domain {number}"))),
+    }
+}
+
+pub fn to_failure_domain(spread: Spread) -> admin::FailureDomain {
+    match spread {
+        Spread::Device => admin::FailureDomain::Device,
+        Spread::Host => admin::FailureDomain::Host,
+        Spread::Rack => admin::FailureDomain::Rack,
+        Spread::Room => admin::FailureDomain::Room,
+    }
+}
+
+pub fn domain(domain: Option<admin::Location>) -> model::FailureDomain {
+    let admin::Location { room, rack, host } = domain.unwrap_or_default();
+    let [room, rack, host] = [room, rack, host].map(|text| FreeText(&text).to_line());
+    model::FailureDomain { room, rack, host }
+}
+
+pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport, Refusal> {
+    Ok(DeviceReport {
+        id: device_id(report.id.as_ref())?,
+        capacity_bytes: report.capacity_bytes,
+        used_bytes: report.used_bytes,
+        commit_seq: CommitSeq(report.commit_seq),
+        failed: report.failed,
+        trouble: FreeText(&String::from_iter(report.trouble.chars().take(64))).to_line(),
+    })
+}
+
+/// Validates and converts the report that a volume's holder sends about its replica groups.
+pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeId, AttachmentReport), Refusal> {
+    if report.groups.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
+        return Err(invalid(format!(
+            "a report has at most {GROUPS_PER_VOLUME_MAX} groups of a volume"
+        )));
+    }
+    let groups = report.groups.iter().map(group_report);
+    let described = AttachmentReport {
+        generation: generation(report.generation)?,
+        repair_worker: report.repair_worker.then_some(NodeId(report.node_id)),
+        groups: groups.collect::<Result<_, _>>()?,
+        damaged_blocks: report.damaged_blocks,
+        repaired_blocks: report.repaired_blocks,
+    };
+    Ok((VolumeId(report.volume_id), described))
+}
+
+fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupReport), Refusal> {
+    if report.members.len() > REPORTED_MEMBERS_MAX {
+        return Err(invalid(format!(
+            "a report has at most {REPORTED_MEMBERS_MAX} members of a group"
+        )));
+    }
+    let phase = report.phase().to_phase();
+    let member = |member: &internal::MemberReport| {
+        let progress = Progress {
+            connected: member.connected,
+            complete: member.complete,
+            lacking_blocks: member.lacking_blocks,
+            copied_blocks: member.copied_blocks,
+            comparing: member.comparing,
+            refuses: member.refuses,
+            is_outside: member.role() != internal::MemberRole::InSync,
+        };
+        Ok::<_, Refusal>((device_id(member.device.as_ref())?, progress))
+    };
+    let described = GroupReport {
+        epoch: Epoch(report.epoch),
+        compared_percent: report.compared_percent.min(100) as u8,
+        phase: phase.ok_or_else(|| invalid("say how far the group is"))?,
+        members: report.members.iter().map(member).collect::<Result<_, _>>()?,
+    };
+    Ok((group_index(report.index)?, described))
+}
+
+fn to_device_ids(ids: &[DeviceId]) -> Vec<internal::DeviceId> {
+    ids.iter().copied().map(internal::DeviceId::from).collect()
+}
+
+pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
+    let attachment = |holder: &Holder| admin::Attachment {
+        client_id: holder.client.to_string(),
+        principal: holder.principal.clone(),
+        address: holder.address.clone(),
+        generation: holder.generation.get(),
+        since_unix_ms: holder.since_ms,
+        repair_worker: holder.repair_worker,
+        process: non_empty(&holder.process.name),
+        command: holder.process.is_command,
+    };
+    admin::Volume {
+        id: id.0,
+        name: volume.api_name(id),
+        tenant: non_empty(&volume.tenant),
+        labels: volume.attributes.labels.clone(),
+        description: volume.attributes.description.clone(),
+        locked_until_unix_ms: volume.history.locked_until_ms(),
+        schedules: volume
+            .attributes
+            .schedules
+            .iter()
+            .map(|(name, schedule)| admin::Schedule {
+                volume: Some(volume.name.clone()),
+                ..to_schedule(name, schedule)
+            })
+            .collect(),
+        trashed_unix_ms: volume.trash.map(|stay| stay.since_ms),
+        purge_unix_ms: volume
+            .trash
+            .and_then(|stay| stay.until_ms)
+            .filter(|_| !volume.is_retained()),
+        retained: volume.is_retained(),
+        used_bytes: None,
+        size_bytes: volume.size_bytes,
+        group_count: volume.group_count().into(),
+        first_groups: volume.layout.stripes().into(),
+        group_bytes: volume.layout.group_bytes(),
+        replicas: volume.replicas.into(),
+        write_quorum: volume.write_quorum.into(),
+        allow_single_replica: volume.allow_single_replica,
+        on_full: match volume.waits_when_full {
+            true => admin::OnFull::Wait.into(),
+            false => admin::OnFull::Error.into(),
+        },
+        limits: admin::Limits::of(volume.qos.effective()),
+        own_limits: admin::Limits::of(volume.qos.own),
+        checksum_algorithm: volume.checksum as u32,
+        key: volume
+            .key
+            .clone()
+            .map(|model::VolumeKey { kek, wrapped }| admin::VolumeKey { kek, wrapped }),
+        layer: volume.layer.0,
+        origin: volume.history.origin.map(admin::CloneOrigin::from),
+        flatten: volume.history.flatten,
+        importing: volume.history.import.is_some(),
+        size_before_import: volume
+            .history
+            .import
+            .and_then(|it| Some(volume.history.snapshots.get(&it.undo?)?.size_bytes)),
+        failure_domain: to_failure_domain(volume.spread).into(),
+        profile: non_empty(&volume.profile),
+        medium: None,
+        coverage: None,
+        generation: volume.generation.get(),
+        attachment: volume.holder.as_ref().map(attachment),
+        replicas_missing: None,
+        health: None,
+        placement: None,
+        shared: volume.guests.shared,
+        guest_turn: volume.guests.turn.0,
+        guest: volume.guests.named().cloned().map(admin::Guest::from),
+        created_unix_ms: volume.created_ms,
+    }
+}
+
+pub fn to_group(index: GroupIndex, group: &Group) -> internal::GroupConfig {
+    internal::GroupConfig {
+        rebuilding: to_device_ids(&group.rebuilding),
+        ..internal::GroupConfig::new(index, &group.config())
+    }
+}
+
+pub fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too: bool) -> admin::VolumeHealth {
+    let name = state
+        .volumes()
+        .get(&condition.volume)
+        .map(Volume::display_name)
+        .unwrap_or_default();
+    let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u32;
+    let groups = condition
+        .groups
+        .iter()
+        .filter(|group| healthy_too || !group.is_healthy());
+    admin::VolumeHealth {
+        volume_id: condition.volume.0,
+        groups_healthy: count(|group| group.is_healthy()),
+        groups_degraded: count(|group| group.is_degraded()),
+        groups_unavailable: count(|group| group.below_quorum),
+        groups_comparing: count(|group| group.compared_percent.is_some()),
+        wait: None,
+        groups: groups.map(to_group_health).collect(),
+        damaged: condition.damaged,
+        repair_worker: condition.repair_worker,
+        repairs: condition
+            .repairs
+            .iter()
+            .map(|repair| to_repair(repair, state))
+            .collect(),
+        damaged_blocks: condition.damaged_blocks.0,
+        repaired_blocks: condition.damaged_blocks.1,
+        volume: name,
+        state: health_of(condition).into(),
+        device_full: false,
+    }
+}
+
+fn to_domain(domain: &model::FailureDomain) -> admin::Location {
+    let model::FailureDomain { room, rack, host } = domain.clone();
+    admin::Location { room, rack, host }
+}
+
+pub fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Schedule {
+    admin::Schedule {
+        name: name.to_string(),
+        every_ms: schedule.every_ms,
+        keep: schedule.keep,
+        lock_ms: schedule.lock_ms,
+        freeze: schedule.freeze,
+        store: schedule.store.clone(),
+        ..Default::default()
+    }
+}
+
+pub fn to_settings(state: &State) -> admin::Settings {
+    admin::Settings {
+        rebuild_after_ms: Some(state.settings().rebuild_after_ms),
+        trash_keep_ms: Some(state.settings().trash_keep_ms),
+        dead_after_ms: Some(state.settings().dead_after_ms),
+        finish_upgrade_after_ms: Some(state.settings().finish_upgrade_after_ms),
+        slow_after_ms: Some(state.settings().slow_after_ms),
+        purge_when_full: Some(state.settings().purge_when_full),
+        overcommit_percent: Some(state.settings().overcommit_percent),
+        refuse_overcommit: Some(state.settings().refuse_overcommit),
+        balance_paused: Some(state.settings().balance_paused),
+    }
+}
+
+fn health_of_group(group: &GroupCondition) -> admin::Health {
+    match group.compared_percent {
+        _ if group.below_quorum => admin::Health::Unavailable,
+        _ if group.is_degraded() => admin::Health::Degraded,
+        Some(_) => admin::Health::Unknown,
+        None => admin::Health::Healthy,
+    }
+}
+
+/// Returns the worst health among the groups of `volume`. A known problem takes precedence over `Unknown`.
+fn health_of(volume: &VolumeCondition) -> admin::Health {
+    use admin::Health::{Degraded, Healthy, Unavailable, Unknown};
+    let has = |health| volume.groups.iter().any(|group| health_of_group(group) == health);
+    [Unavailable, Degraded, Unknown]
+        .into_iter()
+        .find(|health| has(*health) || (*health == Degraded && volume.damaged))
+        .unwrap_or(Healthy)
+}
+
+fn to_group_health(group: &GroupCondition) -> admin::GroupHealth {
+    admin::GroupHealth {
+        index: group.index.0.into(),
+        state: health_of_group(group).into(),
+        replicas_wanted: group.desired as u32,
+        replicas_in_sync: group.in_sync as u32,
+        replicas_reachable: group.reachable as u32,
+        joining: group.joining as u32,
+        stale: group.stale as u32,
+        phase: group.phase.map(admin::GroupPhase::from).unwrap_or_default().into(),
+        compared_percent: group.compared_percent.map(u32::from),
+    }
+}
+
+fn to_repair(repair: &Repair, state: &State) -> admin::Repair {
+    let node = state.devices().get(&repair.device).map(|device| device.node);
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
+    admin::Repair {
+        group: repair.index.0.into(),
+        device: repair.device.uuid.to_string(),
+        incarnation: repair.device.incarnation.0,
+        node_id: node.map(|node| node.0),
+        node: node.and_then(|node| Some(state.node(node).ok()?.name.clone())),
+        state: match repair.state {
+            RepairState::AwaitingReturn => admin::RepairState::AwaitingReturn,
+            RepairState::NoSpare => admin::RepairState::NoSpare,
+            RepairState::Waiting => admin::RepairState::Waiting,
+            RepairState::Comparing => admin::RepairState::Comparing,
+            RepairState::Copying => admin::RepairState::Copying,
+        }
+        .into(),
+        rebuild: repair.rebuild,
+        moving: repair.moving,
+        copied_bytes: bytes(repair.copied_blocks),
+        remaining_bytes: bytes(repair.lacking_blocks),
+        bytes_per_second: repair.bytes_per_second.filter(|rate| *rate > 0),
+        remaining_ms: repair.remaining_ms,
+    }
+}
+
+pub fn to_event(id: u64, event: &events::Event) -> admin::Event {
+    let by = event.by.as_ref();
+    admin::Event {
+        id,
+        unix_ms: event.time_ms,
+        kind: event.kind.as_str().to_string(),
+        message: event.message.clone(),
+        cause: non_empty(&event.cause),
+        volume_id: event.volume.map(|volume| volume.0),
+        volume: non_empty(&event.name),
+        group: event.group.map(|index| index.0.into()),
+        device: event.device.map(|id| id.uuid.to_string()),
+        incarnation: event.device.map(|id| id.incarnation.0),
+        node_id: event.node.map(|node| node.0),
+        by: by.map(|by| by.name.clone()),
+        by_key: by.map(|by| by.key.to_string()),
+        from: by.and_then(|by| non_empty(&by.from)),
+    }
+}
+
+fn device_state(id: &DeviceId, device: &model::Device, cluster: &ClusterView<'_>) -> admin::State {
+    match device.state {
+        DeviceState::Replaced => admin::State::Replaced,
+        DeviceState::Removed => admin::State::Removed,
+        DeviceState::Failed => admin::State::Failed,
+        DeviceState::Active if cluster.leader.report(id).is_some_and(|report| report.failed) => admin::State::Failed,
+        DeviceState::Active if cluster.is_device_unknown(id) => admin::State::Unknown,
+        DeviceState::Active if !cluster.state.is_device_revoked(device) && cluster.is_device_live(id) => {
+            admin::State::Up
+        }
+        DeviceState::Active => admin::State::Down,
+    }
+}
+
+/// Builds the API message for a device, including data from its latest heartbeat. The `groups` count is left at 0.
+pub fn to_device(id: &DeviceId, cluster: &ClusterView<'_>) -> Option<admin::Device> {
+    let device = cluster.state.devices().get(id)?;
+    let report = cluster.leader.report(id);
+    let disk = &device.attributes.hardware;
+    let node = cluster.state.nodes().get(&device.node);
+    let reported = report
+        .filter(|_| !device.lost_writes)
+        .and_then(|report| non_empty(&report.trouble));
+    Some(admin::Device {
+        uuid: id.uuid.to_string(),
+        incarnation: id.incarnation.0,
+        state: device_state(id, device, cluster).into(),
+        node: node.map(|node| node.name.clone()).unwrap_or_default(),
+        node_id: device.node.0,
+        location: node.map(|node| to_domain(&node.domain)),
+        draining: cluster.state.is_draining(id),
+        addresses: device.addresses.clone(),
+        capacity_bytes: report.map_or(device.capacity_bytes, |report| report.capacity_bytes),
+        used_bytes: report.map_or(device.used_bytes, |report| report.used_bytes),
+        groups: 0,
+        path: non_empty(&disk.path),
+        by_id: non_empty(&disk.by_id),
+        model: non_empty(&disk.model),
+        serial: non_empty(&disk.serial),
+        medium: device.medium().map(|medium| medium.to_string()),
+        weight: device.weight(),
+        iops: device.iops(),
+        measured_iops: Some(disk.iops).filter(|iops| *iops > 0),
+        floor_iops: cluster.state.floors_on(id),
+        floor_iops_max: device.floors_max(),
+        size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
+        write_cache: cluster.leader.write_cache(id).into(),
+        io_engine: cluster.leader.io_engine(id).map(str::to_string),
+        scrub: cluster.leader.scrub(id),
+        memory: cluster.leader.memory(id),
+        error: reported.or_else(|| non_empty(&device.problem)),
+    })
+}
+
+/// Returns the devices of volume `id` for which this leader receives heartbeats.
+pub fn live_devices(cluster: &ClusterView<'_>, id: VolumeId) -> Vec<admin::Device> {
+    let named = devices_of(cluster.state.groups_of(id).map(|(_, group)| group));
+    let live = named.iter().filter(|id| cluster.is_device_live(id));
+    live.filter_map(|id| to_device(id, cluster)).collect()
+}
+
+fn devices_of<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId> {
+    groups.flat_map(Group::listed_devices).copied().collect()
+}
+
+/// Returns the addresses and key fingerprints that clients need to connect to each device in `groups`. The `card` field
+/// (the device's identity, signed by the cluster's root key) is left empty, to be signed later.
+pub fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, cluster: &ClusterView<'_>) -> Vec<internal::DeviceRoute> {
+    let route = |id: DeviceId| {
+        let device = cluster.state.devices().get(&id)?;
+        let keys = cluster
+            .state
+            .principals
+            .get(&device.principal)
+            .into_iter()
+            .flat_map(Principal::keys);
+        let node = cluster.state.nodes().get(&device.node).map_or("", |node| &node.name);
+        Some(internal::DeviceRoute {
+            name: cairn_wire::device_names::name(node, &device.attributes.hardware.path),
+            id: Some(id.into()),
+            addresses: device.addresses.clone(),
+            keys: keys.map(|key| key.0.to_vec()).collect(),
+            card: Vec::new(),
+        })
+    };
+    devices_of(groups).into_iter().filter_map(route).collect()
+}
+
+pub fn to_placement(cluster: &ClusterView<'_>, id: VolumeId) -> admin::Placement {
+    let replica = |id: &DeviceId| {
+        let device = cluster.state.devices().get(id);
+        let node = device.and_then(|device| cluster.state.nodes().get(&device.node));
+        admin::Replica {
+            device: id.uuid.to_string(),
+            incarnation: id.incarnation.0,
+            node_id: device.map(|device| device.node.0),
+            host: node.and_then(|node| non_empty(&node.domain.host)),
+            state: device
+                .map_or(admin::State::Removed, |device| device_state(id, device, cluster))
+                .into(),
+        }
+    };
+    let groups = cluster.state.groups_of(id).map(|(index, group)| admin::Group {
+        index: index.0.into(),
+        epoch: group.epoch.0,
+        in_sync: group.in_sync.iter().map(replica).collect(),
+        joining: group.joining.iter().map(replica).collect(),
+        stale: group.stale.iter().map(replica).collect(),
+    });
+    admin::Placement {
+        groups: groups.collect(),
+    }
+}
+
+pub fn to_node(id: NodeId, node: &Node, cluster: &ClusterView<'_>, devices: Vec<admin::Device>) -> admin::Node {
+    let is_up = cluster.state.principals.contains_key(&node.principal) && cluster.leader.is_alive(id, cluster.now);
+    admin::Node {
+        labels: node.labels.clone(),
+        id: id.0,
+        name: node.name.clone(),
+        state: match is_up {
+            _ if cluster.is_node_unknown(id) => admin::State::Unknown,
+            true => admin::State::Up,
+            false => admin::State::Down,
+        }
+        .into(),
+        location: Some(to_domain(&node.domain)),
+        heard_ms_ago: cluster.leader.last_seen_ms_ago(id, cluster.now),
+        draining: node.draining.is_some(),
+        maintenance_until_unix_ms: node.maintenance_until_ms,
+        principal: node.principal.clone(),
+        version: node.version.clone(),
+        devices,
+    }
+}
+
+/// Returns the addresses of all metadata servers.
+pub fn addresses(cluster: &ClusterView<'_>) -> Vec<String> {
+    cluster.leader.addresses(cluster.state, cluster.status.id, cluster.now)
+}
+
+pub fn members(cluster: &ClusterView<'_>) -> Vec<admin::Member> {
+    let leads = cluster.status.leader == cluster.status.id;
+    let member = |(id, member): (&u64, &model::Member)| {
+        let peer = cluster.status.peers.iter().find(|peer| peer.id == *id);
+        admin::Member {
+            id: *id,
+            address: member.address.clone(),
+            state: match *id == cluster.status.id || cluster.leader.is_member_alive(*id, cluster.now) {
+                true => admin::State::Up,
+                false if leads && cluster.is_member_unknown(*id) => admin::State::Unknown,
+                false => admin::State::Down,
+            }
+            .into(),
+            directory: Some(member.directory).filter(|id| *id != 0),
+            matched_index: peer.filter(|_| leads).map(|peer| peer.matched),
+            version: match *id == cluster.status.id {
+                true => Some(cairn_api::version().to_string()),
+                false => cluster.leader.member_version(*id).map(str::to_string),
+            },
+        }
+    };
+    cluster.state.members().iter().map(member).collect()
+}
+
+/// Returns the id of the current incarnation (the latest formatting) of the device with this UUID. The device may have
+/// been removed from the cluster.
+pub fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
+    let uuid: DeviceUuid = parse(uuid, "a device's UUID")?;
+    let formats = state
+        .devices_with(uuid)
+        .filter(|(_, device)| device.state != DeviceState::Replaced);
+    let (id, _) = formats.max_by_key(|(_, device)| device.is_in_use()).ok_or_else(|| {
+        let message = format!("there is no device {uuid}: `cairn device list` shows those that exist");
+        Refusal::new(Code::DeviceNotFound, message)
+    })?;
+    Ok(*id)
+}
+
+pub fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
+    let node = state.nodes().get(&id);
+    Maintenance {
+        node_id: id.0,
+        node: node.map(|node| node.name.clone()).unwrap_or_default(),
+        until_unix_ms: node.and_then(|node| node.maintenance_until_ms),
+    }
+}
+
+pub fn found_volume(volume: &internal::FoundVolume) -> Result<VolumeReport, Refusal> {
+    VolumeReport::try_from(volume)
+        .map_err(|error| invalid(format!("the report of volume {}: {error}", volume.volume_id)))
+}
+
+/// Truncates `text` to `bytes_max` bytes and joins it into one line. Movers forward arbitrary error text from a backup
+/// store's server.
+pub fn single_line(text: &str, bytes_max: usize) -> String {
+    let lines = FreeText(text).truncate(bytes_max).0.lines().map(str::trim);
+    FreeText(&Vec::from_iter(lines).join(" ")).to_line()
+}
+
+pub fn revoked_list(state: &State) -> RevokedList {
+    let step = state.root_step().unwrap_or_default();
+    RevokedList {
+        edition: element_hash([state.incarnation().0, state.root.former.len() as u64, step.0]),
+        keys: state.revoked.len() as u32,
+        revision: state.root.revoked_dropped + state.revoked.len() as u32,
+    }
+}
+
+pub fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        Ok(())
+    } else {
+        Err(invalid(format!("name at most {limit} snapshots at a time")))
+    }
+}

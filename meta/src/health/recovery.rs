@@ -1,0 +1,66 @@
+//! Health checks of a metadata recovery, and of metadata that may be an old copy.
+
+use cairn_api::admin::Problem;
+use cairn_api::{Code, ProblemCode};
+
+use crate::leader::ClusterView;
+
+/// Passes the recovery-related problems for `cairn status` to the callback `report`.
+pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem)) {
+    let state = cluster.state;
+    if let Err(refusal) = state.check_not_recovering().and_then(|()| cluster.check_not_behind()) {
+        let is_behind = refusal.code == Code::MetadataBehind;
+        return report(Problem::new(
+            if is_behind {
+                ProblemCode::MetadataBehind
+            } else {
+                ProblemCode::Recovering
+            },
+            refusal.message,
+        ));
+    }
+    let unclaimed = state.watchlist().unclaimed.iter().take(crate::limits::TROUBLED_MAX);
+    let clones = state
+        .watchlist()
+        .clones
+        .values()
+        .take_while(|_| state.recovery().has_begun);
+    let origins = clones.filter_map(|all| Some((state.volumes()[all.first()?].history.origin?, all.len())));
+    for (code, count, what) in [
+        (
+            ProblemCode::OriginMissing,
+            origins
+                .filter(|(origin, _)| state.source_of(origin).is_none())
+                .map(|(_, count)| count)
+                .sum::<usize>(),
+            "that are clones of a snapshot which the recovery has not brought back",
+        ),
+        (
+            ProblemCode::AttachmentUnknown,
+            unclaimed
+                .filter(|id| cluster.leader.observations().is_held(**id, cluster.state, cluster.now))
+                .count(),
+            "whose client has not reported since the recovery, and may need a new credential",
+        ),
+        (
+            ProblemCode::VolumesNotServed,
+            state.discovered().len(),
+            "that are not served since the recovery",
+        ),
+        (
+            ProblemCode::NewerReplica,
+            state.recovery().newer.len(),
+            "with a late replica that may be newer than what is served",
+        ),
+    ] {
+        if count > 0 {
+            report(
+                Problem::new(
+                    code,
+                    format!("volumes {what}: {count}; see `cairn meta recover status`"),
+                )
+                .with_extent(count as u64),
+            );
+        }
+    }
+}

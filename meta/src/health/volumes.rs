@@ -1,0 +1,253 @@
+//! Health checks of volumes: missing or damaged replicas, blocked clones, failing schedules and unfinished imports.
+
+use cairn_api::admin::{Health, Problem, VolumeHealth};
+use cairn_api::{Code, ProblemCode};
+use cairn_proto::ids::VolumeId;
+
+use crate::convert;
+use crate::health::devices::is_full;
+use crate::health::{NAMES_MAX, rebuild_estimate};
+use crate::leader::heal::HealSettings;
+use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Totals, VolumeCondition};
+use crate::leader::{ClusterView, waits};
+use crate::limits::{COMMAND_SILENCE_MS, UNHEALTHY_MAX};
+use crate::state::access::{Access, Rpc};
+
+/// Returns the health of volume `id` and of all its groups, or `None` if the volume does not exist.
+pub fn volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<VolumeHealth> {
+    let mut condition = conditions(cluster).volume(id)?;
+    rebuild_estimate::estimate(cluster.leader.observations(), cluster.now, &mut condition);
+    let mut health = VolumeHealth {
+        wait: waits::of_volume(cluster, id),
+        device_full: convert::live_devices(cluster, id).iter().any(is_full),
+        ..convert::to_volume_health(&condition, cluster.state, true)
+    };
+    match health.state() {
+        Health::Healthy | Health::Unknown if health.wait.is_some() => health.set_state(Health::Degraded),
+        Health::Healthy if cluster.is_volume_unknown(id) => health.set_state(Health::Unknown),
+        _ => {}
+    }
+    Some(health)
+}
+
+pub(crate) fn conditions<'a>(cluster: &'a ClusterView<'_>) -> HealthEvaluator<'a> {
+    HealthEvaluator::new(
+        cluster.state,
+        cluster.leader.observations(),
+        cluster.now,
+        &HealSettings::of(cluster.state),
+    )
+}
+
+/// Passes the volume-related health problems (unavailable, degraded, damaged and so on) to the callback `report`.
+pub(super) fn check(
+    cluster: &ClusterView<'_>,
+    totals: &Totals,
+    unhealthy: &[VolumeCondition],
+    report: &mut impl FnMut(Problem),
+) {
+    let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
+    if totals.below_quorum > 0 {
+        let volumes = describe_volumes(cluster, unhealthy, |group| group.below_quorum, "unavailable");
+        let cure = "I/O waits until enough replicas are back. Bring back the nodes and devices that are down";
+        report(
+            Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
+                .with_extent(totals.below_quorum),
+        );
+    }
+    if totals.one_left > 0 {
+        let volumes = describe_volumes(cluster, unhealthy, GroupCondition::has_one_left, "down to one replica");
+        let cure = "One more failure may lose data. Bring back the nodes and devices that are down";
+        report(Problem::new(ProblemCode::OneReplicaLeft, format!("{volumes}. {cure}")).with_extent(totals.one_left));
+    }
+    if totals.degraded > totals.in_maintenance {
+        let volumes = describe_volumes(cluster, unhealthy, GroupCondition::is_degraded, "degraded");
+        let cure = match (totals.filling, HealSettings::of(cluster.state).timeout().as_secs()) {
+            (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
+            _ => "Cairn is filling the missing replicas".to_string(),
+        };
+        report(
+            Problem::new(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"))
+                .with_extent(totals.degraded - totals.in_maintenance),
+        );
+    }
+    if totals.no_spare > 0 {
+        let no_spare = |condition: &&VolumeCondition| {
+            let mut repairs = condition.repairs.iter();
+            repairs.any(|repair| repair.state == RepairState::NoSpare)
+        };
+        report(
+            Problem::new(
+                ProblemCode::NoSpare,
+                format!(
+                    "{} replicas of {} are lost, and no other device can take them: \
+                 add a node, or bring the old ones back. `cairn explain heal` says more",
+                    totals.no_spare,
+                    that(no_spare)
+                ),
+            )
+            .with_extent(totals.no_spare),
+        );
+    }
+    if totals.damaged_volumes > 0 {
+        report(
+            Problem::new(
+                ProblemCode::VolumesDamaged,
+                format!(
+                    "blocks of {} are damaged on some device and not repaired yet: other replicas are read instead",
+                    that(|condition| condition.damaged)
+                ),
+            )
+            .with_extent(totals.damaged_volumes),
+        );
+    }
+    // A repair worker that only moves or compares replicas is not a problem.
+    let cared_for =
+        |it: &&VolumeCondition| it.repair_worker && (it.damaged || it.groups.iter().any(|group| group.is_degraded()));
+    if totals.repair_workers > 0 && unhealthy.iter().any(|condition| cared_for(&condition)) {
+        report(Problem::new(
+            ProblemCode::RepairWorkerAtWork,
+            format!(
+                "nobody uses {}: a node fills up the replicas meanwhile, and gives way to any client",
+                that(cared_for)
+            ),
+        ));
+    }
+}
+
+/// Formats the names of up to `NAMES_MAX` of `volumes` for a message, followed by a count of the rest.
+fn names<'a>(cluster: &ClusterView<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
+    let names: Vec<String> = volumes
+        .filter_map(|condition| cluster.state.volumes().get(&condition.volume))
+        .map(|volume| format!("`{}`", volume.display_name()))
+        .collect();
+    match names.len() {
+        0 => "volumes of other tenants".to_string(),
+        count @ 1..=NAMES_MAX => names[..count].join(", "),
+        count => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
+    }
+}
+
+/// Describes the volumes that have a group matching `is_hit`. Example: "2 volumes are degraded: `a` (2 of 3 replicas),
+/// `b` (1 of 3 replicas)".
+fn describe_volumes(
+    cluster: &ClusterView<'_>,
+    unhealthy: &[VolumeCondition],
+    is_hit: fn(&GroupCondition) -> bool,
+    state: &str,
+) -> String {
+    let hit = unhealthy.iter().filter_map(|volume| {
+        let worst = volume
+            .groups
+            .iter()
+            .filter(|group| is_hit(group))
+            .min_by_key(|group| group.reachable)?;
+        Some((cluster.state.volumes().get(&volume.volume)?, worst))
+    });
+    let named = hit.clone().take(NAMES_MAX).map(|(volume, worst)| {
+        format!(
+            "`{}` ({} of {} replicas)",
+            volume.display_name(),
+            worst.reachable,
+            worst.desired
+        )
+    });
+    let named = Vec::from_iter(named).join(", ");
+    match hit.count() {
+        0 => format!("volumes of other tenants are {state}"),
+        1 => format!("1 volume is {state}: {named}"),
+        count @ ..=NAMES_MAX => format!("{count} volumes are {state}: {named}"),
+        count => format!("{count} volumes are {state}: {named} and {} more", count - NAMES_MAX),
+    }
+}
+
+/// Returns a problem if the other problems do not cover all unhealthy volumes: the count is still in progress
+/// (`is_partial`), or only the worst volumes were kept (`is_cut`).
+pub(super) fn incomplete_count(totals: &Totals, is_partial: bool, is_cut: bool) -> Option<Problem> {
+    let message = match is_partial {
+        true => "the leader still counts the volumes that are not healthy, so the numbers are too low: ask again soon"
+            .to_string(),
+        false => format!(
+            "{} volumes are not healthy, and {} of them unavailable. The other problems count only the worst",
+            totals.unhealthy_volumes, totals.unavailable_volumes
+        ),
+    };
+    let code = if is_partial {
+        ProblemCode::HealthUnknown
+    } else {
+        ProblemCode::VolumesDegraded
+    };
+    (is_partial || (is_cut && totals.degraded > totals.in_maintenance)).then(|| Problem::new(code, message))
+}
+
+/// Returns a problem if clones are blocked because their origin volume is unreadable. That can happen even if a clone
+/// has all its own replicas.
+pub(super) fn blocked_clones(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    unhealthy: &[VolumeCondition],
+) -> Option<Problem> {
+    let unreadable = unhealthy
+        .iter()
+        .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
+    let mut clones = cluster.state.clones_of(unreadable.map(|condition| condition.volume));
+    clones.retain(|id| cluster.may_access(access, Rpc::GetVolume, *id));
+    let count = clones.len();
+    let name = &cluster.state.volumes()[clones.first()?].name;
+    let message =
+        format!("clones that wait for their origin: {count}, such as `{name}`. Bring back the nodes that are down");
+    Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
+}
+
+/// Returns a problem if scheduled snapshots are failing for volumes that the caller may see.
+pub(super) fn failing_schedules(cluster: &ClusterView<'_>, access: &Access) -> Option<Problem> {
+    let mut failing = cluster
+        .leader
+        .retention()
+        .failing()
+        .filter(|(_, why)| why.code != Code::QuotaExceeded)
+        .filter(|(id, _)| cluster.may_access(access, Rpc::GetVolume, *id));
+    let (id, why) = failing.next()?;
+    let others = failing.count() as u64;
+    let more = match others {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let message = format!(
+        "scheduled snapshots fail for volume `{}`{more}: {}",
+        cluster.state.volumes()[&id].name,
+        why.message
+    );
+    Some(Problem::new(ProblemCode::ScheduleFailing, message).with_extent(1 + others))
+}
+
+/// Returns a problem for each volume that an interrupted import or CLI command has left unfinished. Covers only volumes
+/// that the caller may see.
+pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
+    let settled_ms = cluster.clocks().expiry_ms().saturating_sub(COMMAND_SILENCE_MS);
+    let left = cluster.state.watchlist().unfinished.iter().filter_map(|id| {
+        let volume = &cluster.state.volumes()[id];
+        let name = &volume.name;
+        let is_marked = volume.history.import.is_some() || volume.created_ms <= settled_ms;
+        if !is_marked || !cluster.may_access(access, Rpc::GetVolume, *id) {
+            return None;
+        }
+        if volume.is_held_for_guest()
+            && cluster
+                .leader
+                .observations()
+                .displaceable(*id, cluster.state, cluster.now)
+                .is_none()
+        {
+            return None;
+        }
+        let message = match volume.history.import {
+            Some(_) => format!("an import into volume `{name}` has ended before it was complete: it is being undone"),
+            None => format!(
+                "a command has left volume `{name}` unfinished: run it again, or run `cairn volume delete {name} --now`"
+            ),
+        };
+        Some(Problem::new(ProblemCode::VolumeUnfinished, message).about(name))
+    });
+    left.take(UNHEALTHY_MAX).collect()
+}

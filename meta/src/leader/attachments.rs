@@ -1,0 +1,101 @@
+//! Handles the periodic reports of volume holders (the clients attached for writing) about their replica groups.
+
+use cairn_api::internal::AttachmentAdvice;
+use cairn_api::internal::*;
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, Revision, VolumeId};
+
+use crate::convert;
+use crate::convert::{attachment_report, client_id, invalid};
+use crate::leader::heal::AttachmentReport;
+use crate::leader::{ClusterView, Context, Leader};
+use crate::limits::ATTACHMENT_REPORTS_MAX;
+use crate::state::Refusal;
+use crate::state::access::{Access, Rpc};
+
+impl Leader {
+    /// Records a client's reports about the volumes that it holds and its blocked guests. The response tells the client
+    /// which group configurations to fetch again, and which volumes it has lost.
+    ///
+    /// # Errors
+    /// This server is not the leader, or the request is malformed or too large.
+    pub fn handle_attachment_reports(
+        &mut self,
+        cx: &Context<'_>,
+        access: &Access,
+        request: ReportAttachmentsRequest,
+    ) -> Result<ReportAttachmentsResponse, Refusal> {
+        if request.reports.len().max(request.waits.len()) > ATTACHMENT_REPORTS_MAX {
+            return Err(invalid(format!(
+                "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
+            )));
+        }
+        let reports: Result<Vec<_>, Refusal> = request.reports.iter().map(attachment_report).collect();
+        let reports = reports?;
+
+        cx.check_leader()?;
+        for wait in request.waits {
+            self.record_wait(cx, access, wait);
+        }
+        let advice = reports
+            .into_iter()
+            .zip(request.reports)
+            .map(|((volume, report), raw_report)| {
+                if self.view(cx).holds(access, volume) {
+                    let observations = &mut self.observations;
+                    observations.record_flatten_progress(volume, raw_report.flattened_bytes, cx.now);
+                    let mark = (raw_report.mark, Revision(raw_report.revision));
+                    observations.record_marked_report(volume, report.clone(), mark, cx.state, cx.now);
+                }
+                advise(&self.view(cx), access, volume, &report)
+            });
+        Ok(ReportAttachmentsResponse {
+            advice: advice.collect(),
+            digest: match request.digest {
+                Some(raw_report) => self.observations.handle_digest(
+                    &access.name,
+                    client_id(&raw_report.client_id)?,
+                    raw_report.sum,
+                    cx.now,
+                ),
+                None => 0,
+            },
+            members: convert::addresses(&self.view(cx)),
+        })
+    }
+}
+
+/// Builds the response to the status `report` of a volume's holder. It has the volume's current generation and metadata
+/// revision, the groups whose configuration the holder should fetch again, and whether a holder that is only repairing
+/// the volume must release it.
+fn advise(cluster: &ClusterView<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
+    if cluster.state.awaits_holder(volume, report.generation) {
+        return AttachmentAdvice {
+            volume_id: volume.0,
+            generation: report.generation.get(),
+            recovering: true,
+            ..AttachmentAdvice::default()
+        };
+    }
+    let known = cluster
+        .state
+        .volumes()
+        .get(&volume)
+        .filter(|_| cluster.may_access(access, Rpc::ReportAttachments, volume));
+    let is_last = known.is_some_and(|known| known.generation == report.generation);
+    let is_wanted = |node| cluster.leader.observations.is_repaired_by(volume, node);
+    // The holder must learn a node's new key before it has to reconnect, because meta may be down by then.
+    let is_rotating = |device: &DeviceId| cluster.state.is_rotating(device);
+    let newer = |index: &GroupIndex, epoch: Epoch| {
+        let group = cluster.state.groups().get(&GroupId { volume, index: *index });
+        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.listed_devices().any(is_rotating))
+    };
+    let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
+    AttachmentAdvice {
+        volume_id: volume.0,
+        give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
+        look: look.map(|(index, _)| index.0.into()).collect(),
+        generation: known.map_or(0, |known| known.generation.get()),
+        revision: known.map_or(0, |known| known.revision.0),
+        recovering: false,
+    }
+}

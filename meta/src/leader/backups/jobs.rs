@@ -1,0 +1,253 @@
+//! Handles the messages of movers (the processes that copy data to and from backup stores): their reports, their polls
+//! for work, and the results of jobs and queries.
+
+use cairn_api::admin;
+use cairn_api::admin::{JobFailure, RestoreOptions};
+use cairn_api::internal::CatalogQuery;
+use cairn_api::internal::*;
+use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::level::Level;
+
+use crate::convert::{invalid, single_line};
+use crate::leader::backups::movers::{Mover, MoverId};
+use crate::leader::{ClusterView, Context, Leader};
+use crate::limits::{PAGE_MAX, TEXT_BYTES_MAX};
+use crate::queries::backups::to_jobs;
+use crate::queries::snapshots::is_unconfirmed;
+use crate::state::access::{Access, Caller};
+use crate::state::backups::{
+    Damage, FinishJob, JobFailureReason, JobKind, JobResult, check_store_name, no_job, tenant_of,
+};
+use crate::state::command::Command;
+use crate::state::history::RequestId;
+use crate::state::{Refusal, State, backups};
+
+impl Leader {
+    /// Records the stores and running jobs of a mover whose program has the feature `level`, which renews its leases.
+    ///
+    /// # Errors
+    /// This server is not the leader, the report is malformed, or the cluster has too many movers.
+    pub fn handle_mover_report(
+        &mut self,
+        cx: &Context<'_>,
+        access: &Access,
+        level: Level,
+        mut request: AttendRequest,
+    ) -> Result<(), Refusal> {
+        cx.check_leader()?;
+        if request.stores.len() > STORES_MAX || request.jobs.len().max(request.queries.len()) > PAGE_MAX {
+            return Err(invalid(format!(
+                "a mover has at most {STORES_MAX} stores, and a few jobs"
+            )));
+        }
+        request.stores.iter().try_for_each(|name| check_store_name(name))?;
+        request
+            .jobs
+            .values_mut()
+            .for_each(|it| it.phase = single_line(&it.phase, TEXT_BYTES_MAX));
+        let id = (access.name.clone(), request.mover);
+        let report = Mover {
+            host: single_line(&request.host, TEXT_BYTES_MAX),
+            version: single_line(&request.version, TEXT_BYTES_MAX),
+            level,
+            stores: request.stores.into_iter().collect(),
+            jobs: request.jobs,
+            last_seen: cx.now,
+        };
+        if request.leaving {
+            self.backups.movers.leave(&id);
+            return Ok(());
+        }
+        self.backups.movers.record_report(cx.state, &id, report)
+    }
+
+    /// Leases queued jobs and queries to the mover `id`, and returns all that it should be working on.
+    ///
+    /// # Errors
+    /// This server is not the leader, or has no report of that mover.
+    pub fn assign_jobs(&mut self, cx: &Context<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
+        cx.check_leader()?;
+        // Return an error, because an empty response would make the mover stop its jobs.
+        let unknown = || Refusal::new(cairn_api::Code::Busy, "the leader has changed: report again");
+        let stores = self.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
+        // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
+        let is_sure = self.view(cx).check_ids_are_new().is_ok();
+        let mut movers = std::mem::take(&mut self.backups.movers);
+        let jobs = movers.assign(cx.state, cx.now, id, |job| is_sure && is_ready(&self.view(cx), job));
+        self.backups.movers = movers;
+        Ok(AttendResponse {
+            jobs: jobs.into_iter().map(|id| to_job(cx.state, id)).collect(),
+            queries: self.backups.queries.assign(id, &stores, cx.now),
+        })
+    }
+
+    /// Updates the backup problems of a job's volume, once the end of the job `id` has been applied.
+    pub fn handle_job_finished(&mut self, cx: &Context<'_>, id: u64) {
+        let now_ms = self.view(cx).clocks().expiry_ms();
+        let watch = &mut self.backups;
+        let Ok(job) = cx.state.backups.job(id) else { return };
+        let has_failed = job.end.as_ref().is_some_and(|end| end.failure.is_some());
+        let result = if has_failed { "failed" } else { "done" };
+        metrics::counter!("cairn_meta_jobs_ended_total", "kind" => job.spec.kind.to_proto().as_str(), "result" => result).increment(1);
+        if let Some(owner) = job.spec.owner {
+            watch.survey.visit(cx.state, &watch.movers, owner, now_ms);
+        }
+    }
+
+    /// Returns the jobs that the caller's `request` has enqueued. Asks the devices to confirm the snapshots for which those
+    /// jobs wait.
+    pub fn poll_backup_request(
+        &mut self,
+        cx: &Context<'_>,
+        access: &Access,
+        request: RequestId,
+    ) -> Result<Vec<admin::Job>, Refusal> {
+        cx.check_leader()?;
+        let state = cx.state;
+        let ids = cx.state.backups.jobs_of(&access.name, request);
+        let waiting = ids
+            .iter()
+            .filter_map(|id| state.backups.open.get(id))
+            .filter(|job| !is_ready(&self.view(cx), job));
+        for owner in Vec::from_iter(waiting.filter_map(|job| job.spec.owner)) {
+            self.observations.request_frozen(state, owner, cx.now);
+        }
+        Ok(to_jobs(&self.view(cx), ids))
+    }
+
+    /// Submits a query for the backups in a store, or returns its response if a mover has sent it. A new query gets
+    /// `new_id`, which must be random.
+    pub fn submit_catalog_query(
+        &mut self,
+        cx: &Context<'_>,
+        by: Caller,
+        query: CatalogQuery,
+        new_id: u64,
+    ) -> Result<Option<AnswerQueryRequest>, Refusal> {
+        cx.check_leader()?;
+        self.backups.queries.submit(by, query, new_id, cx.now)
+    }
+
+    /// Stores a mover's response to a query until the caller polls for it.
+    pub fn handle_catalog_response(
+        &mut self,
+        cx: &Context<'_>,
+        mut response: AnswerQueryRequest,
+    ) -> Result<(), Refusal> {
+        cx.check_leader()?;
+        response.failure = response.failure.map(truncate_failure);
+        response.damage.truncate(DAMAGED_SERIES_MAX);
+        response
+            .damage
+            .iter_mut()
+            .for_each(|it| it.message = single_line(&it.message, JOB_TEXT_BYTES_MAX));
+        self.backups.queries.record_response(response);
+        Ok(())
+    }
+
+    /// Returns the name of the principal under which a mover runs on `host`.
+    pub fn mover_principal(&self, host: &str) -> Option<&String> {
+        self.backups.movers.principal_on(host)
+    }
+}
+
+impl ClusterView<'_> {
+    /// Builds the command that records the end of a job, as its mover reports it.
+    ///
+    /// # Errors
+    /// Another mover has taken the job over, or the state may be an old copy.
+    pub fn job_end_command(&self, access: &Access, request: FinishJobRequest) -> Result<Command, Refusal> {
+        let id = request.id;
+        let mover = (access.name.clone(), request.mover);
+        let name = |text: &str| single_line(text, TEXT_BYTES_MAX);
+        let result = request.result.unwrap_or_default();
+        let damage = request.damage.iter().take(DAMAGED_SERIES_MAX).map(|it| {
+            let volume = name(&it.volume);
+            let message = single_line(&it.message, JOB_TEXT_BYTES_MAX);
+            (name(&it.series), Damage { volume, message })
+        });
+        let finish = FinishJob {
+            id,
+            end: Box::new(JobResult {
+                time_ms: 0,
+                failure: request
+                    .failure
+                    .map(truncate_failure)
+                    .map(|JobFailure { code, message }| JobFailureReason { code, message }),
+                volume_bytes: result.volume_bytes,
+                store_bytes: result.store_bytes,
+                lost_bytes: result.lost_bytes,
+                note: single_line(result.note(), JOB_TEXT_BYTES_MAX),
+            }),
+            store_id: name(&request.store_id),
+            series: name(&request.series),
+            run: name(&request.run),
+            damage: damage.collect(),
+            restored: VolumeId(request.restored_volume_id),
+        };
+        // Only the job's current mover may finish it. 1. A mover stalls, and another takes over its job. 2. The
+        // first resumes and finds its run superseded. 3. Its failure would end the job and delete the snapshot that
+        // the second is reading.
+        match self.leader.backups.movers.holder_of(id) {
+            Some((holder, _)) if *holder != mover => Err(no_job(id)),
+            _ => self.check_ids_are_new().map(|()| finish.into()),
+        }
+    }
+}
+
+/// Whether the backup job may start. It may once the devices have confirmed the job's snapshot, so that the volume's
+/// client can no longer change the snapshot's content (rule T2). Also true if the snapshot no longer exists, in which
+/// case the mover reports the failure.
+pub(crate) fn is_ready(cluster: &ClusterView<'_>, job: &backups::Job) -> bool {
+    job.spec.owner.zip(job.snapshot).is_none_or(|(id, layer)| {
+        let snapshot = cluster
+            .state
+            .volumes()
+            .get(&id)
+            .and_then(|it| it.history.snapshots.get(&layer));
+        snapshot.is_none_or(|it| !is_unconfirmed(cluster, id, it))
+    })
+}
+
+fn truncate_failure(failure: JobFailure) -> JobFailure {
+    // Strip the error code from the message, because it is appended again for display.
+    let message = failure.message.replace(&format!(" ({})", failure.code), "");
+    JobFailure::new(failure.known_code(), single_line(&message, JOB_TEXT_BYTES_MAX))
+}
+
+fn to_job(state: &State, id: u64) -> MoverJob {
+    let job = &state.backups.open[&id];
+    let order = job.spec.clone();
+    let known = order.owner.and_then(|id| state.backups.series_in(&order.store, id));
+    let is_past = order.restore.as_ref().is_some_and(|it| it.as_of_ms.is_some());
+    let known = known.filter(|it| !is_past && (order.series.is_empty() || order.series == it.id));
+    let volume = order.target().unwrap_or(&order.volume).to_string();
+    MoverJob {
+        id,
+        kind: order.kind.to_proto().into(),
+        store_id: state.backups.stores[&order.store].id.clone(),
+        store: order.store,
+        series: known.map_or(order.series, |it| it.id.clone()),
+        last_run: known.map(|it| it.run.clone()).unwrap_or_default(),
+        backup: order.backup,
+        volume_id: order.owner.unwrap_or_default().0,
+        tenant: tenant_of(&volume).to_string(),
+        volume,
+        layer: job.snapshot.unwrap_or_default().0,
+        schedule: order.schedule,
+        keep: order.keep,
+        full: order.full,
+        group_volumes: job.group_volumes,
+        restore: order.restore.map(|it| RestoreOptions {
+            take_over: it.take_over,
+            as_of_unix_ms: it.as_of_ms,
+            decrypt: it.decrypt,
+            skip_damaged: it.skip_damaged,
+            kek: it.kek,
+            profile: it.profile,
+        }),
+        against_volume: order.kind == JobKind::Verify && job.snapshot.is_some(),
+        created_unix_ms: job.created_ms,
+    }
+}

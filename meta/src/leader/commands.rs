@@ -1,0 +1,126 @@
+//! Completes the commands of callers with what only the leader knows, such as which devices are down.
+//!
+//! The state machine is deterministic, so it can't look at heartbeats. Such facts become arguments of the command before
+//! it is proposed.
+
+use cairn_proto::ids::{DeviceUuid, GroupId};
+
+use crate::leader::{ClusterView, Context, Leader};
+use crate::state::access::Access;
+use crate::state::command::Command;
+use crate::state::exports::{RegisterExport, RemoveExport};
+use crate::state::recovery::holder_unknown;
+use crate::state::{Refusal, command};
+
+impl Leader {
+    /// Fills in the fields of a caller's `command` that depend on the leader's soft state. Call it on the leader, right
+    /// before the command is proposed.
+    ///
+    /// # Errors
+    /// The soft state shows that the command is unsafe, or this leader is too new to know (`Busy`).
+    pub fn prepare_command(&mut self, cx: &Context<'_>, access: &Access, command: &mut Command) -> Result<(), Refusal> {
+        let state = cx.state;
+        let dead_guest = |volume| self.observations.dead_guest(state.find(volume).ok()?.0, state, cx.now);
+        match command {
+            Command::Attach(attach) => self.prepare_attach(cx, access, attach)?,
+            Command::ClaimVolume(claim) => claim.dead = dead_guest(&claim.volume),
+            Command::TrashVolume(trash) => trash.dead = dead_guest(&trash.volume),
+            Command::ConfigureGroups(configure) => {
+                self.observations.defer_admissions(state, configure, cx.now)?;
+                fill_causes(&self.view(cx), configure);
+            }
+            Command::CreateVolume(volume)
+            | Command::CloneVolume(command::CloneVolume { volume, .. })
+            | Command::CloneHead(command::CloneHead { volume, .. }) => {
+                volume.silent.extend(self.recently_unresponsive(state, cx.now)?);
+            }
+            Command::GrowVolume(command::GrowVolume {
+                silent: unresponsive, ..
+            })
+            | Command::DrainNode(command::DrainNode {
+                silent: unresponsive, ..
+            })
+            | Command::DrainDevice(command::DrainDevice { unresponsive, .. }) => {
+                unresponsive.extend(self.known_unresponsive(state, cx.now)?);
+            }
+            Command::RegisterNode(register) => {
+                for device in &mut register.devices {
+                    device.displace = may_displace(&self.view(cx), &register.name, device.id.uuid)?;
+                }
+            }
+            // Only exports that are down are removed, so forgetting their last report changes nothing if the command fails.
+            Command::RegisterExport(RegisterExport { evict: Some(name), .. })
+            | Command::RemoveExport(RemoveExport { name }) => drop(self.exports.remove(name)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn prepare_attach(&self, cx: &Context<'_>, access: &Access, attach: &mut command::Attach) -> Result<(), Refusal> {
+        let (volume, known) = cx.state.find(&attach.volume)?;
+        self.view(cx).check_grant_is_new(volume)?;
+        if known.unclaimed && !attach.force && self.observations.is_held(volume, cx.state, cx.now) {
+            return Err(holder_unknown());
+        }
+        if attach.repair_worker {
+            self.observations.check_repair_worker(cx.state, volume, &access.name)?;
+            attach.displace = self.observations.displaceable(volume, cx.state, cx.now);
+        }
+        Ok(())
+    }
+}
+
+/// Whether no node serves the device `uuid` any more, so that `node` may take it over, as when a disk is moved between
+/// hosts. A newly elected leader does not know this yet and returns a retryable error, because a final rejection would
+/// make `node` stop trying to register the device.
+fn may_displace(cluster: &ClusterView<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
+    let formats = cluster.state.devices_with(uuid);
+    let mut is_free = true;
+    for (id, device) in formats {
+        let is_elsewhere = cluster
+            .state
+            .nodes()
+            .get(&device.node)
+            .is_none_or(|known| known.name != node);
+        if is_elsewhere {
+            cluster.leader.check_known(id, cluster.now)?;
+        }
+        is_free &= !cluster.leader.is_served(id, cluster.now);
+    }
+    Ok(is_free)
+}
+
+/// Fills in the cause of each replica ejection in `configure` for which the client gave none, as far as the leader
+/// knows it.
+fn fill_causes(cluster: &ClusterView<'_>, configure: &mut command::ConfigureGroups) {
+    let Ok((volume, record)) = cluster.state.find(&configure.volume) else {
+        return;
+    };
+    for change in configure.changes.iter_mut().filter(|change| change.cause.is_empty()) {
+        let id = GroupId {
+            volume,
+            index: change.index,
+        };
+        let Some(group) = cluster.state.groups().get(&id) else {
+            continue;
+        };
+        let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
+        // The source device of a move stays in sync while too few others can write. It is ejected later, on its own
+        // (rule 35).
+        let costs_no_replica = change.in_sync.len() >= group.in_sync.len().min(record.replicas.into());
+        change.cause = match ejected {
+            None => continue,
+            Some(device) if costs_no_replica && group.moving.as_ref().is_some_and(|it| it.from == *device) => {
+                "its replica has moved".to_string()
+            }
+            Some(device) if cluster.state.is_device_revoked(&cluster.state.devices()[device]) => {
+                "its credential was revoked".to_string()
+            }
+            Some(device) if cluster.leader.report(device).is_some_and(|report| report.failed) => {
+                "it can't acknowledge writes".to_string()
+            }
+            Some(device) if !cluster.leader.is_served(device, cluster.now) => "it is down".to_string(),
+            Some(_) => "its client finds it cut off, slow or behind".to_string(),
+        };
+    }
+}

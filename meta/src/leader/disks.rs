@@ -1,0 +1,96 @@
+//! Tracks the hardware details that nodes report for their disks, and the drive bay LEDs that an operator has switched
+//! on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::{FreeText, internal};
+use cairn_proto::ids::{DeviceId, NodeId};
+use cairn_proto::time::Time;
+
+use crate::limits::{HARDWARE_NOTES_MAX, LOCATE_MS, TEXT_BYTES_MAX};
+use crate::state::State;
+use crate::state::command::{Command, NoteHardware};
+use crate::state::nodes::Hardware;
+
+/// Pending hardware updates and locator LED requests. Both maps contain only registered devices.
+#[derive(Debug, Default)]
+pub(crate) struct Disks {
+    /// Hardware details that are not in the replicated state yet. If their proposal is lost, the next heartbeat
+    /// supplies them again.
+    pending: BTreeMap<DeviceId, Hardware>,
+    /// For each requested locator LED: the time until which it stays on, and the node's response.
+    leds: BTreeMap<DeviceId, (Time, Option<internal::SlotLight>)>,
+}
+
+impl Disks {
+    /// Records the hardware details that a node reports for device `id`, if they differ from the state.
+    pub(crate) fn record_hardware(&mut self, state: &State, id: DeviceId, reported: Option<&internal::Hardware>) {
+        let Some(reported) = reported else { return };
+        let hardware = Hardware {
+            path: printable(&reported.path),
+            by_id: printable(&reported.by_id),
+            model: printable(&reported.model),
+            serial: printable(&reported.serial),
+            medium: printable(&reported.medium),
+            size_bytes: reported.size_bytes,
+            iops: reported.iops,
+        };
+        if state
+            .device(&id)
+            .is_ok_and(|known| known.attributes.hardware != hardware)
+        {
+            self.pending.insert(id, hardware);
+        }
+    }
+
+    /// Returns a command that records pending hardware details, if there are any.
+    pub(crate) fn due(&mut self) -> Option<Command> {
+        let devices: BTreeMap<_, _> = std::iter::from_fn(|| self.pending.pop_first())
+            .take(HARDWARE_NOTES_MAX)
+            .collect();
+        (!devices.is_empty()).then(|| NoteHardware { devices }.into())
+    }
+
+    /// Switches the locator LED of device `id` on or off. Returns the node's response once there is one.
+    pub(crate) fn switch_led(&mut self, id: DeviceId, on: bool, now: Time) -> Option<internal::SlotLight> {
+        let response = self.leds.remove(&id).and_then(|(_, response)| response);
+        // Drop a failed request once it has been reported, so that the next command retries.
+        if on && response.as_ref().is_none_or(|response| response.trouble.is_empty()) {
+            self.leds
+                .insert(id, (now + Duration::from_millis(LOCATE_MS), response.clone()));
+        }
+        response.filter(|_| on)
+    }
+
+    /// Records the responses `reported` from `node` about locator LEDs, and returns its devices whose LEDs should be on.
+    pub(crate) fn sync_leds(
+        &mut self,
+        state: &State,
+        node: NodeId,
+        reported: &[internal::SlotLight],
+        now: Time,
+    ) -> Vec<internal::DeviceId> {
+        self.leds.retain(|_, (until, _)| *until > now);
+        let is_own = |id: &DeviceId| state.device(id).is_ok_and(|device| device.node == node);
+        let mut wanted = Vec::new();
+        for (id, (_, response)) in self.leds.iter_mut().filter(|(id, _)| is_own(id)) {
+            let device = Some(internal::DeviceId::from(*id));
+            let trouble = reported
+                .iter()
+                .find(|light| light.device == device)
+                .map(|light| printable(&light.trouble));
+            *response = trouble.map(|trouble| internal::SlotLight { device, trouble });
+            wanted.push((*id).into());
+        }
+        wanted
+    }
+}
+
+/// Truncates a string from a node, and replaces characters that could control an operator's terminal.
+fn printable(text: &str) -> String {
+    let fitting = text
+        .char_indices()
+        .take_while(|(at, c)| at + c.len_utf8() <= TEXT_BYTES_MAX);
+    FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
+}

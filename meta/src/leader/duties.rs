@@ -1,0 +1,266 @@
+//! The leader's periodic duties in the order in which they run, and the proposals that they have in flight.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use cairn_proto::ids::ClientId;
+use cairn_proto::planted::Planted;
+use cairn_proto::tasks::Task;
+use cairn_proto::time::Time;
+
+use crate::health;
+use crate::health::rebuild_estimate;
+use crate::leader::heal::HealSettings;
+use crate::leader::retention::{PlanInputs, Queues};
+use crate::leader::snapshot_jobs::Proposal;
+use crate::leader::{Context, Leader, heal, snapshot_jobs};
+use crate::limits::{CONDITION_INTERVAL_MS, HEAL_INTERVAL_MS, SURVEY_INTERVAL_MS};
+use crate::queries::tenants::is_usage_known;
+use crate::state::access::Caller;
+use crate::state::command::{Command, Logged, ReportDevices};
+use crate::state::history::RequestId;
+use crate::state::{Outcome, Refusal};
+
+/// Interval at which the leader checks for periodic work that is due.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Matches one of the leader's own proposals with its outcome.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct ProposalId(u64);
+
+/// Something that the [`Leader`] needs its owner to do.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "actions are carried out at once")]
+pub enum Action {
+    /// Propose this entry to Raft, and pass its outcome to [`Leader::handle_applied`], even if the outcome is unknown.
+    Propose { id: ProposalId, entry: Logged },
+    /// Send a step of a snapshot, or a change notification, to a volume's holder. The task may be lost: it is resent.
+    SendTask {
+        client: ClientId,
+        principal: String,
+        task: Task,
+    },
+    /// The snapshot or rollback request with this id has ended. Wake the callers that wait for it.
+    WakeCallers(RequestId),
+}
+
+/// Summary of one [`Leader::tick`], for the owner's metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tick {
+    /// Whether the tick ran a round of healing and retention.
+    pub ran_healing: bool,
+}
+
+/// The duty that waits for the outcome of a proposal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Proposer {
+    /// Healing and retention. Their next round waits for all proposals of the last one, so that it sees their effects.
+    Round,
+    /// The recording of soft state, such as device reports. It has one proposal in flight at a time.
+    Recording,
+    SnapshotJobs(Proposal),
+}
+
+/// The timers, proposals in flight and pending actions of the duties.
+#[derive(Debug, Default)]
+pub(super) struct Duties {
+    survey_at: Time,
+    housekeeping_at: Time,
+    review_at: Time,
+    round_at: Time,
+    last_proposal: ProposalId,
+    in_flight: BTreeMap<ProposalId, Proposer>,
+    actions: VecDeque<Action>,
+}
+
+impl Duties {
+    fn is_waiting(&self, proposer: Proposer) -> bool {
+        self.in_flight.values().any(|waiting| *waiting == proposer)
+    }
+}
+
+impl Leader {
+    /// Runs the duties that are due. A follower only updates its health metrics.
+    pub fn tick(&mut self, cx: &Context<'_>) -> Tick {
+        let mut tick = Tick::default();
+        if cx.is_leader && cx.now >= self.duties.survey_at {
+            self.advance_survey(cx);
+        }
+        if cx.now >= self.duties.housekeeping_at {
+            self.duties.housekeeping_at = cx.now + HOUSEKEEPING_INTERVAL;
+            if cx.now >= self.duties.review_at {
+                self.duties.review_at = cx.now + Duration::from_millis(CONDITION_INTERVAL_MS);
+                health::gauges::update(&self.view(cx));
+                self.review_problems(cx);
+            }
+            let may_heal = cx.is_leader && cx.state.cluster().is_some() && !self.duties.is_waiting(Proposer::Round);
+            if may_heal && cx.now >= self.duties.round_at {
+                self.duties.round_at = cx.now + Duration::from_millis(HEAL_INTERVAL_MS);
+                self.run_round(cx);
+                tick.ran_healing = true;
+            }
+            if cx.is_leader
+                && !self.duties.is_waiting(Proposer::Recording)
+                && let Some(command) = self.due_recording(cx)
+            {
+                self.propose(cx, Proposer::Recording, None, command);
+            }
+        }
+        if cx.is_leader {
+            self.run_snapshot_jobs(cx);
+        }
+        tick
+    }
+
+    /// Returns the time by which [`tick`](Self::tick) should be called again.
+    pub fn poll_timeout(&self) -> Time {
+        self.duties.housekeeping_at
+    }
+
+    /// Returns the next action to carry out. Call it after each tick until it returns `None`.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.duties.actions.pop_front()
+    }
+
+    /// Records the outcome of the proposal `id`. An unknown outcome is passed as an error.
+    pub fn handle_applied(&mut self, id: ProposalId, result: Result<Outcome, Refusal>) {
+        match (self.duties.in_flight.remove(&id), result) {
+            (Some(Proposer::SnapshotJobs(proposal)), result) => self.snapshot_jobs.applied(proposal, result),
+            // Usually another change got in first. Each duty decides again from the new state.
+            (_, Err(refusal)) => tracing::debug!("a proposal of the leader was not applied: {refusal}"),
+            (_, Ok(_)) => {}
+        }
+    }
+
+    fn propose(&mut self, cx: &Context<'_>, proposer: Proposer, by: Option<Caller>, command: Command) {
+        let time_ms = self.view(cx).clocks().stamp_ms();
+        self.duties.last_proposal.0 += 1;
+        let id = self.duties.last_proposal;
+        self.duties.in_flight.insert(id, proposer);
+        self.duties.actions.push_back(Action::Propose {
+            id,
+            entry: Logged { time_ms, by, command },
+        });
+    }
+
+    /// Inspects the next batch of volumes for the count of unhealthy ones, which takes several steps if there are very
+    /// many.
+    fn advance_survey(&mut self, cx: &Context<'_>) {
+        let settings = HealSettings::of(cx.state);
+        let has_backlog = self
+            .observations
+            .advance_survey(cx.state, cx.now, &settings, |observations, volume| {
+                rebuild_estimate::estimate(observations, cx.now, volume)
+            });
+        let pause_ms = if has_backlog {
+            SURVEY_INTERVAL_MS
+        } else {
+            HEAL_INTERVAL_MS
+        };
+        self.duties.survey_at = cx.now + Duration::from_millis(pause_ms);
+    }
+
+    /// Runs the once-a-second round: healing, snapshot schedules and expiry, tenants' quotas, and the backup queue.
+    fn run_round(&mut self, cx: &Context<'_>) {
+        let mut commands = heal::decide(cx.state, &mut self.observations, cx.now, &HealSettings::of(cx.state));
+        let queues = Queues::new(cx.state, &self.backups.movers);
+        commands.extend(self.plan_retention(cx, &queues));
+        commands.extend(self.observations.confirm_snapshots(cx.state, cx.now).map(Command::from));
+        commands.extend(self.enforce_quotas(cx));
+        commands.extend(self.plan_backups(cx, &queues));
+        for command in commands {
+            self.propose(cx, Proposer::Round, None, command);
+        }
+    }
+
+    /// Starts the scheduled snapshots that are due, and returns the deletions and other commands of retention.
+    fn plan_retention(&mut self, cx: &Context<'_>, queues: &Queues) -> Vec<Command> {
+        // The planner changes these two parts while it reads the rest of the leader.
+        let mut retention = std::mem::take(&mut self.retention);
+        let mut snapshot_jobs = std::mem::take(&mut self.snapshot_jobs);
+        let cluster = self.view(cx);
+        let inputs = PlanInputs {
+            queues,
+            state: cx.state,
+            usage: &self.observations.usage,
+            is_read: &|id, layer| self.readers.reader_of((id, layer), cx.now).is_some(),
+            is_in_doubt: &|id| cluster.check_may_delete(id).is_err(),
+            now: cx.now,
+            unix_ms: match self.config.planted.is(Planted::ExpiryByOwnClock) {
+                true => Some(cx.unix_ms),
+                false => cluster.clocks().agreed_ms(),
+            },
+        };
+        let plan = retention.plan(&inputs, &mut snapshot_jobs);
+        self.retention = retention;
+        self.snapshot_jobs = snapshot_jobs;
+        metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
+        plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
+        plan.commands
+    }
+
+    /// Updates the lists of full volumes and public snapshots that storage nodes enforce. Returns commands which record
+    /// that a tenant has gone over, or back under, its quota of used bytes.
+    fn enforce_quotas(&mut self, cx: &Context<'_>) -> Vec<Command> {
+        self.retention.policies.step(cx.state);
+        let is_complete = || !cx.state.is_recovering() && is_usage_known(&self.view(cx));
+        self.observations.usage.tenants.crossings(cx.state, is_complete)
+    }
+
+    /// Returns the most urgent command that copies soft state into the replicated state, or ends something whose time
+    /// is over.
+    fn due_recording(&mut self, cx: &Context<'_>) -> Option<Command> {
+        let state = cx.state;
+        let clocks = self.view(cx).clocks();
+        let may_propose = |command: &Command| {
+            state.check_may_propose(command).is_ok() || self.config.planted.is(Planted::EarlyCommand)
+        };
+        let version = state.due_version().map(Command::from).filter(may_propose);
+        let first = self
+            .due_root_step(cx)
+            .map(Command::from)
+            .or_else(|| self.view(cx).due_upgrade())
+            .or(version)
+            .or_else(|| self.due_member_update(cx))
+            .or_else(|| state.due_expiry(clocks.agreed_ms()?).map(Command::from))
+            .or_else(|| self.problems.due().map(Command::from))
+            .or_else(|| self.waits.due(cx.now, clocks.stamp_ms()));
+        if first.is_some() {
+            return first;
+        }
+        // A large cluster always has usage to record, so that comes last unless it is urgent.
+        if !self.has_urgent_report()
+            && let Some(command) = self
+                .keys
+                .due(state, cx.now)
+                .or_else(|| self.disks.due())
+                .or_else(|| state.due_inheritance().map(Command::from))
+        {
+            return Some(command);
+        }
+        let devices = self.due_reports(state, cx.now);
+        (!devices.is_empty()).then(|| ReportDevices { devices }.into())
+    }
+
+    fn run_snapshot_jobs(&mut self, cx: &Context<'_>) {
+        for action in self.snapshot_jobs.step(cx.state, &mut self.observations, cx.now) {
+            match action {
+                snapshot_jobs::Action::Propose { proposal, by, command } => {
+                    self.propose(cx, Proposer::SnapshotJobs(proposal), by, command);
+                }
+                snapshot_jobs::Action::SendTask {
+                    client,
+                    principal,
+                    task,
+                } => {
+                    self.duties.actions.push_back(Action::SendTask {
+                        client,
+                        principal,
+                        task,
+                    });
+                }
+                snapshot_jobs::Action::Ended(id) => self.duties.actions.push_back(Action::WakeCallers(id)),
+            }
+        }
+    }
+}

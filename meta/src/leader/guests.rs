@@ -1,0 +1,236 @@
+//! The leader's record of what exports report about their guests. It informs operators and guards against mistakes, but
+//! is not a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::Unbounded;
+use std::time::Duration;
+
+use cairn_api::admin::GuestState;
+use cairn_api::internal::*;
+use cairn_api::limits::REPORTED_GUESTS_MAX;
+use cairn_api::{Code, FreeText};
+use cairn_proto::ids::{ExportId, GuestName, VolumeId};
+use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
+use cairn_proto::time::Time;
+
+use crate::convert::{invalid, parse};
+use crate::leader::snapshot_jobs::FreezeResponse;
+use crate::leader::{ClusterView, Context, Leader};
+use crate::limits::{GUEST_REPORT_SILENCE_MS, GUEST_REPORTS_MAX, OFFERED_VOLUMES_MAX};
+use crate::state::Refusal;
+use crate::state::access::{Access, Rpc};
+use crate::state::command::VolumeRef;
+use crate::state::events::EventKind;
+
+/// The latest report from one export about its guests.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct GuestReport {
+    /// Volumes that a VM has plugged in as a disk, but that the replicated state does not yet record as used by that
+    /// VM, each with a description of the VM.
+    pub(crate) plugged: BTreeMap<VolumeId, String>,
+    /// Guests that have exited without a clean shutdown, with their volumes.
+    pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct GuestReports {
+    /// Time of each export's last report, grouped by principal name.
+    last_seen: BTreeMap<String, BTreeMap<ExportId, Time>>,
+    /// The latest report of each export, by principal and export id. Only non-empty reports are stored, and those are
+    /// rare.
+    reports: BTreeMap<(String, ExportId), GuestReport>,
+    prune_at: Time,
+}
+
+const SILENCE: Duration = Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+
+impl GuestReports {
+    pub(crate) fn record(&mut self, principal: &str, export: ExportId, report: GuestReport, now: Time) {
+        if now >= self.prune_at {
+            self.prune_at = now + SILENCE;
+            self.last_seen.retain(|_, exports| {
+                exports.retain(|_, at| now < *at + SILENCE);
+                !exports.is_empty()
+            });
+            let last_seen = &self.last_seen;
+            self.reports
+                .retain(|(name, export), _| last_seen.get(name).is_some_and(|own| own.contains_key(export)));
+        }
+        let own = self.last_seen.entry(principal.to_string()).or_default();
+        if own.len() >= GUEST_REPORTS_MAX.0 && !own.contains_key(&export) {
+            return;
+        }
+        own.insert(export, now);
+        let key = (principal.to_string(), export);
+        self.reports.remove(&key);
+        let own = self.reports.range((key.0.clone(), ExportId::default())..);
+        if report != GuestReport::default()
+            && own.take_while(|(other, _)| other.0 == principal).count() < GUEST_REPORTS_MAX.1
+        {
+            self.reports.insert(key, report);
+        }
+    }
+
+    pub(crate) fn is_reporting(&self, principal: &str, export: ExportId, now: Time) -> bool {
+        let at = self.last_seen.get(principal).and_then(|own| own.get(&export));
+        at.is_some_and(|at| now < *at + SILENCE)
+    }
+
+    /// Returns a description of the VM that has `volume` plugged in, according to a recent report.
+    pub(crate) fn plugged_into(&self, volume: VolumeId, now: Time) -> Option<&String> {
+        let mut all = self.reports.iter();
+        all.find_map(|((name, export), it)| {
+            it.plugged
+                .get(&volume)
+                .filter(|_| self.is_reporting(name, *export, now))
+        })
+    }
+
+    pub(crate) fn is_dead(&self, volume: VolumeId, guest: GuestName) -> bool {
+        self.reports
+            .values()
+            .any(|report| report.dead.contains(&(volume, guest)))
+    }
+}
+
+impl Leader {
+    /// Records an export's report about the VMs on its host. The response has its orders to freeze or thaw file systems,
+    /// and the names of new volumes.
+    ///
+    /// # Errors
+    /// This server is not the leader, or the report is malformed or too large.
+    pub fn handle_guest_report(
+        &mut self,
+        cx: &Context<'_>,
+        access: &Access,
+        request: ReportGuestsRequest,
+    ) -> Result<ReportGuestsResponse, Refusal> {
+        cx.check_leader()?;
+        if request.plugged.len().max(request.dead.len()).max(request.freezes.len()) > REPORTED_GUESTS_MAX {
+            return Err(invalid(format!(
+                "report at most {REPORTED_GUESTS_MAX} guests at a time"
+            )));
+        }
+        let export = parse(&request.export_id, "the export's id")?;
+        let mut report = GuestReport::default();
+        let mut response = ReportGuestsResponse::default();
+        for (name, guest) in &request.plugged {
+            let id = cx.state.names().get(name).copied();
+            let id = id.filter(|id| self.view(cx).may_access(access, Rpc::ReportGuests, *id));
+            report.plugged.extend(id.map(|id| (id, single_line(guest))));
+        }
+        for dead in request.dead {
+            let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest's id")?);
+            if self.view(cx).may_access(access, Rpc::ReportGuests, id)
+                && cx.state.volumes()[&id].guests.name() == Some(name)
+            {
+                report.dead.insert((id, name));
+            } else {
+                response.forgotten.push(dead);
+            }
+        }
+        self.guests.record(&access.name, export, report, cx.now);
+        response.freezes = self.freeze_orders(access, export, &request.freezes);
+        if let Some(event) = request.volumes_after_event {
+            (response.volumes, response.last_event) = volumes_after(&self.view(cx), access, event);
+        }
+        Ok(response)
+    }
+
+    /// Records an export's `responses` to orders to freeze or thaw a VM's file systems for a snapshot. Returns the orders
+    /// that are still pending for that export.
+    fn freeze_orders(&mut self, access: &Access, export: ExportId, responses: &[FreezeAnswer]) -> Vec<FreezeOrder> {
+        let jobs = &mut self.snapshot_jobs;
+        for order in jobs.freeze_orders(&access.name, export) {
+            if let Some(response) = responses.iter().find(|response| response.id == order.id) {
+                order.handle_response(match &response.failure {
+                    Some(why) => FreezeResponse::Failed(single_line(why)),
+                    None if response.thawed => FreezeResponse::Thawed,
+                    None => FreezeResponse::Frozen,
+                });
+            }
+        }
+        let open = jobs.freeze_orders(&access.name, export).map(|order| FreezeOrder {
+            id: order.id.clone(),
+            guest: Some(order.guest.clone().into()),
+            thaw: order.thaws,
+            resumes: order.response.is_some(),
+        });
+        open.take(REPORTED_GUESTS_MAX).collect()
+    }
+}
+
+fn single_line(text: &str) -> String {
+    let fitting = text
+        .char_indices()
+        .take_while(|(at, c)| at + c.len_utf8() <= GUEST_MESSAGE_BYTES_MAX);
+    FreeText(&String::from_iter(fitting.map(|(_, c)| c))).to_line()
+}
+
+/// Returns the names of the volumes that were created, cloned, renamed, restored or adopted after the cluster event
+/// with id `last`, and the event id to pass next time. If `last` is 0 or unknown, returns the first page of all volume
+/// names.
+fn volumes_after(cluster: &ClusterView<'_>, access: &Access, mut last: u64) -> (Vec<String>, u64) {
+    use EventKind::{VolumeAdopted, VolumeCloned, VolumeCreated, VolumeRenamed, VolumeRestored};
+    let state = cluster.state;
+    let mut names = Vec::new();
+    if last == 0 || last > state.last_event() {
+        let live = &state.lookup().listings.live;
+        return (
+            cluster.listed(access, Rpc::ReportGuests, live, Unbounded, OFFERED_VOLUMES_MAX),
+            state.last_event(),
+        );
+    }
+    for (number, event) in state.events_after(last).take(OFFERED_VOLUMES_MAX) {
+        last = number;
+        if matches!(
+            event.kind,
+            VolumeCreated | VolumeCloned | VolumeRenamed | VolumeRestored | VolumeAdopted
+        ) {
+            let id = event
+                .volume
+                .filter(|id| cluster.may_access(access, Rpc::ReportGuests, *id));
+            names.extend(id.map(|id| state.volumes()[&id].name.clone()));
+        }
+    }
+    (names, last)
+}
+
+impl ClusterView<'_> {
+    /// Fails if a VM has the volume plugged in. Uses the exports' reports, because the replicated state only knows
+    /// guests that have accessed their disk.
+    pub fn check_unplugged(&self, selector: &VolumeRef) -> Result<(), Refusal> {
+        let (id, volume) = self.state.find(selector)?;
+        let Some(guest) = self.leader.guests.plugged_into(id, self.now) else {
+            return Ok(());
+        };
+        let message = format!(
+            "volume `{}` is in use by {guest}: unplug it there first, or say --force",
+            volume.name
+        );
+        Err(Refusal::new(Code::VolumeAttached, message))
+    }
+
+    /// Returns the state of the VM that uses volume `id`: served by an export that is reporting, unreachable, reported
+    /// dead, or unknown. The volume must exist.
+    pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {
+        let volume = &self.state.volumes()[&id];
+        let reports = &self.leader.guests;
+        let Some(guest) = volume
+            .guests
+            .named()
+            .filter(|guest| self.is_leader && guest.process.is_some())
+        else {
+            return GuestState::Unspecified;
+        };
+        let holder = volume.holder.as_ref().filter(|_| volume.is_held_for_guest());
+        let has_listened =
+            self.now >= self.leader.observations.leader_since + Duration::from_millis(GUEST_REPORT_SILENCE_MS);
+        match holder {
+            _ if reports.is_dead(id, guest.name) => GuestState::Dead,
+            Some(holder) if reports.is_reporting(&holder.principal, guest.export, self.now) => GuestState::Served,
+            Some(_) if !has_listened => GuestState::Unspecified,
+            _ => GuestState::Unreachable,
+        }
+    }
+}

@@ -1,0 +1,679 @@
+//! The leader's in-memory view of the cluster, built from heartbeats and reports: which devices are up, what holders
+//! report, and which volumes are held or damaged. It is not replicated, and is reset when the leader changes. A new
+//! leader gives every node and client time to report before it considers any of them dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, GroupIndex, GuestTurn, NodeId, VolumeId};
+use cairn_proto::planted::Planted;
+use cairn_proto::replication::GroupPhase;
+use cairn_proto::time::Time;
+
+use super::background_tasks::BackgroundTasks;
+use super::backlog::Backlog;
+use super::balance::Balancer;
+use super::cursor::Cursor;
+use super::digests::{ClientDigest, HealthySummary};
+use super::held::HeldList;
+use crate::leader::retention::Usage;
+use crate::limits::{
+    COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
+    REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
+};
+use crate::state::model::{Device, Group, State, Volume};
+use crate::state::watchlist::Client;
+
+/// Sync status of one group member, as reported by the volume's holder. Blocks are 4096 bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Progress {
+    /// Whether the volume's holder is connected to this group member's device.
+    pub connected: bool,
+    /// Whether the member has all the data that the other members have.
+    pub complete: bool,
+    /// Upper bound on the number of blocks that the member is known to lack.
+    pub lacking_blocks: u64,
+    /// Number of blocks copied to this group member since the holder began to resync it by comparing it with the other
+    /// replicas.
+    pub copied_blocks: u64,
+    /// Whether the holder is still comparing this member's contents with the other replicas to find the blocks that it
+    /// lacks.
+    pub comparing: bool,
+    /// Whether the group serves no I/O because this in-sync member keeps rejecting the requests with which the holder
+    /// compares the replicas' contents.
+    pub refuses: bool,
+    /// Whether the member is outside the in-sync set, that is, joining or stale.
+    pub is_outside: bool,
+}
+
+/// Status of one replica group, as reported by the volume's holder.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GroupReport {
+    /// Epoch of the group configuration that the volume's holder is using.
+    pub epoch: Epoch,
+    /// The holder's current phase for this group, such as reconciling the replicas or serving I/O.
+    pub phase: GroupPhase,
+    /// Progress, in percent, of the comparison with which the holder finds blocks that differ between the group's
+    /// replicas.
+    pub compared_percent: u8,
+    /// Sync status of each member, by device.
+    pub members: BTreeMap<DeviceId, Progress>,
+}
+
+impl GroupReport {
+    /// Whether the holder has yet to finish comparing the contents of the group's replicas, which it does after
+    /// attaching the volume in order to make them identical.
+    pub(super) fn is_comparing(&self) -> bool {
+        !matches!(self.phase, GroupPhase::Serving | GroupPhase::Fenced)
+    }
+
+    fn lacks(&self, device: &DeviceId) -> bool {
+        let is_served = self.phase == GroupPhase::Serving;
+        self.members
+            .get(device)
+            // A joiner is admitted only when it is complete, so ignore what it lacked at the last report.
+            .filter(|member| !member.is_outside)
+            .is_some_and(|member| member.lacking_blocks > 0 || (is_served && member.comparing))
+    }
+}
+
+/// Status of an attached volume, as reported by its holder.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AttachmentReport {
+    /// Generation under which the holder attached the volume.
+    pub generation: Generation,
+    /// The node on which the holder runs if it is a repair worker, otherwise `None`.
+    pub repair_worker: Option<NodeId>,
+    /// Status of each group. Healthy groups may be omitted.
+    pub groups: BTreeMap<GroupIndex, GroupReport>,
+    /// Number of damaged blocks found since the attachment began.
+    pub damaged_blocks: u64,
+    /// Number of the `damaged_blocks` that were repaired.
+    pub repaired_blocks: u64,
+}
+
+/// Rate at which blocks are copied to a group member, measured across successive reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Rate {
+    copied_blocks: u64,
+    since: Time,
+    blocks_per_second: Option<u64>,
+}
+
+/// The latest report from a volume's holder, with the timestamps and copy rates derived from it.
+#[derive(Clone, Debug)]
+pub(super) struct Attachment {
+    pub(super) report: AttachmentReport,
+    pub(super) last_seen: Time,
+    /// Time at which the reported status of the groups last changed. Used to detect stalled repairs.
+    progress_at: Time,
+    pub(super) rates: BTreeMap<(GroupIndex, DeviceId), Rate>,
+    pub(super) healthy: Option<HealthySummary>,
+}
+
+/// The assignment of a node as the repair worker of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Task {
+    pub(crate) node: NodeId,
+    pub(crate) generation_seen: Generation,
+    /// Time at which the task was assigned.
+    pub(crate) since: Time,
+    /// Time at which this leader noticed that the repair worker had released the volume.
+    pub(crate) released_at: Option<Time>,
+}
+
+/// Heartbeat timestamps of one device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct HeartbeatTimes {
+    last: Time,
+    /// Start of the device's current uninterrupted period of heartbeats.
+    since: Time,
+}
+
+/// The leader's in-memory observations of the cluster: the input to healing that is not in the Raft log.
+///
+/// The struct holds:
+/// - liveness: the last heartbeat of each node and device, and how long the cluster has waited for unresponsive
+///   devices;
+/// - the latest report from each volume's holder, and each client's digest of its healthy volumes;
+/// - each node's lists of live attachments and damaged volumes, and the sizes of replicas;
+/// - the assignments of repair workers, and the cursors and backoff timers of healing and balancing.
+///
+/// It does no I/O and reads no clock: the owner passes `now` and the replicated `State`. The owner calls it in this
+/// order:
+/// 1. `reset` whenever the leader changes. For the first `NODE_SILENCE_MS` all nodes and devices are then assumed to be
+///    up.
+/// 2. The `handle_*` and `record_*` methods, as heartbeats and reports arrive.
+/// 3. `decide` once a second. It updates the observations from the state (`follow`), assigns repair workers, and
+///    returns commands to propose.
+/// 4. Queries at any time, such as `tasks_of` for a heartbeat response, or `displaceable` for an attach request.
+///
+/// Example, a device dies while one of its volumes is detached:
+/// 1. `record_device` is no longer called for it. After `NODE_SILENCE_MS` it counts as unresponsive, and after
+///    `timeout` as lost.
+/// 2. `decide` adds an entry to `tasks`. The assigned node gets it in a heartbeat response, attaches the volume as a
+///    repair worker, and ejects the lost member.
+/// 3. `decide` returns a `ReplaceMember` command that names a spare.
+/// 4. The worker fills the spare, and its reports of progress arrive in `record_attachment`.
+/// 5. Once the group is healthy, `decide` removes the task, and the worker releases the volume.
+#[derive(Debug, Default)]
+pub struct Observations {
+    pub(crate) leader_since: Time,
+    /// Time to wait for an unresponsive device before its replicas are rebuilt elsewhere.
+    pub(crate) timeout: Duration,
+    pub(super) devices: BTreeMap<DeviceId, HeartbeatTimes>,
+    /// Devices that their node stopped serving when it restarted or shut down. An entry stays until a heartbeat lists
+    /// the device again.
+    pub(super) left: BTreeSet<DeviceId>,
+    pub(super) nodes: BTreeMap<NodeId, Time>,
+    /// Nodes that have sent a shutdown notice, each with the id of the process that sent it. A node gets a new such id
+    /// at each start, so a restarted node can be told from delayed messages of the old process.
+    pub(super) shutdowns: BTreeMap<NodeId, [u8; 16]>,
+    /// For each unresponsive device: a timestamp, and the total time that the cluster had waited for the device by
+    /// then.
+    pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
+    /// Copy of the replicated state at the last call to `follow`, which compares it with the current state to find
+    /// changes. Paired with the time of this leader's first call to `follow`.
+    pub(super) followed: Option<(State, Time)>,
+    /// Volumes that a holder has reported but that were created after the `followed` copy of the state was taken. The
+    /// next `follow` checks them explicitly, because comparing the states would miss a volume that has since been
+    /// deleted.
+    pub(super) unfollowed: BTreeSet<VolumeId>,
+    /// Time at which this leader saw each volume's latest attachment or release, from which the timeout for a dead
+    /// holder runs. Has no entry for a volume that has not changed since this leader's first call to `follow`.
+    pub(super) grants: BTreeMap<VolumeId, Time>,
+    /// Time at which this leader last saw a change in each volume's guest, or in whether a client holds the volume for
+    /// that guest. The timeout for a dead guest runs from then. Has no entry for a volume that has not changed since
+    /// this leader's first call to `follow`.
+    pub(super) guests: BTreeMap<VolumeId, Time>,
+    pub(super) removal_counts: BTreeMap<DeviceId, u64>,
+    pub(super) attachments: BTreeMap<VolumeId, Attachment>,
+    /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
+    pub(super) with_trouble: BTreeSet<VolumeId>,
+    /// Volumes whose latest report shows an in-sync member that keeps rejecting the holder's requests to compare
+    /// replicas, which blocks I/O. A subset of `with_trouble`.
+    with_refusal: BTreeSet<VolumeId>,
+    pub(super) sums: BTreeMap<Client, ClientDigest>,
+    /// Client and volume at which the incremental scan of attached volumes for dead guests resumes. `None` restarts it
+    /// from the beginning.
+    pub(super) unconfirmed_from: Option<(Client, VolumeId)>,
+    pub(super) held: BTreeMap<NodeId, HeldList>,
+    /// For each volume whose client a node no longer lists as connected: the generation of that attachment, and the
+    /// time of the last heartbeat that listed it. Used to tell how long the client has been gone.
+    pub(super) held_until: BTreeMap<VolumeId, (Generation, Time)>,
+    damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    /// For each volume with damaged blocks, the nodes that report the damage. The inverse of `damaged`.
+    pub(super) damage: BTreeMap<VolumeId, BTreeSet<NodeId>>,
+    pub(super) backlog: Backlog,
+    /// Total number of volumes and groups that healing has inspected, as a measure of its work.
+    pub(crate) visits: u64,
+    /// Index of the keys of `tasks` by the assigned node.
+    pub(super) tasks_by_node: BTreeSet<(NodeId, VolumeId)>,
+    /// Old replicas on devices that returned after being replaced, kept because they may have good copies of blocks
+    /// that their group has lost. The value is true until the replica has been compared with its group.
+    pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
+    /// Time of the last scan for replicas that could be spread over more distant failure domains.
+    pub(crate) spread_at: Option<Time>,
+    /// Group at which the scan for replicas to spread resumes.
+    pub(crate) spread_from: Option<GroupId>,
+    pub(crate) tasks: BTreeMap<VolumeId, Task>,
+    /// Backoff for volumes whose repair made no progress: the time of the next attempt, and the length of the current
+    /// delay.
+    pub(crate) paused: BTreeMap<VolumeId, (Time, Duration)>,
+    pub(super) background_tasks: BackgroundTasks,
+    pub(super) marks: super::marks::MarkQueries,
+    pub(crate) balancing: Balancer,
+    /// Space used by each replica, as reported by the nodes.
+    pub usage: Usage,
+    /// A deliberately injected ("planted") bug, used to check that the tests detect it.
+    pub planted: Planted,
+}
+
+fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+impl Observations {
+    /// Clears all observations. Called when this server becomes the leader or stops being the leader.
+    pub fn reset(&mut self, now: Time) {
+        *self = Observations {
+            leader_since: now,
+            planted: self.planted,
+            ..Observations::default()
+        };
+    }
+
+    /// Records that `node` has sent a heartbeat or has registered.
+    pub fn handle_heartbeat(&mut self, node: NodeId, now: Time) {
+        self.nodes.insert(node, now);
+        self.shutdowns.remove(&node);
+    }
+
+    /// Records a shutdown notice from `node`, whose current process has the id `run` (new at each start). The node and
+    /// its devices count as down immediately.
+    pub fn handle_shutdown(&mut self, node: NodeId, run: [u8; 16], state: &State, now: Time) {
+        self.nodes.insert(node, now);
+        self.shutdowns.insert(node, run);
+        self.handle_start(node, &BTreeSet::new(), state, now);
+    }
+
+    /// Whether the process of `node` with the id `run` (new at each start) has sent a shutdown notice. Used to ignore
+    /// its earlier messages, which may still arrive.
+    pub fn has_shut_down(&self, node: NodeId, run: [u8; 16]) -> bool {
+        self.shutdowns.get(&node) == Some(&run)
+    }
+
+    /// Records that a node has reported that it serves `device`.
+    pub fn record_device(&mut self, device: DeviceId, now: Time) {
+        let times = self
+            .devices
+            .entry(device)
+            .or_insert(HeartbeatTimes { last: now, since: now });
+        if self.left.remove(&device) || now.saturating_since(times.last) >= ms(NODE_SILENCE_MS) {
+            times.since = now;
+        }
+        times.last = now;
+        self.waited.remove(&device);
+    }
+
+    /// Records that `node` has started and serves the devices in `served`. Its other devices count as down immediately.
+    pub fn handle_start(&mut self, node: NodeId, served: &BTreeSet<DeviceId>, state: &State, now: Time) {
+        for device in served {
+            self.record_device(*device, now);
+        }
+        let devices = state.devices_of(node);
+        self.left
+            .extend(devices.map(|(id, _)| *id).filter(|id| !served.contains(id)));
+    }
+
+    /// Replaces the list of volumes for which `node` reports damaged blocks. Ignores volumes that do not exist.
+    pub fn record_damaged(&mut self, node: NodeId, damaged: impl IntoIterator<Item = VolumeId>, state: &State) {
+        let damaged: BTreeSet<VolumeId> = damaged
+            .into_iter()
+            .filter(|volume| state.volumes().contains_key(volume))
+            .take(DAMAGED_VOLUMES_MAX)
+            .collect();
+        for volume in self.damaged.remove(&node).unwrap_or_default() {
+            if self
+                .damage
+                .get_mut(&volume)
+                .is_some_and(|nodes| nodes.remove(&node) && nodes.is_empty())
+            {
+                self.damage.remove(&volume);
+            }
+        }
+        for volume in &damaged {
+            self.damage.entry(*volume).or_default().insert(node);
+        }
+        if !damaged.is_empty() {
+            self.damaged.insert(node, damaged);
+        }
+    }
+
+    /// Records a `report` from the holder of `volume`. Returns false and ignores the report if it is from an older
+    /// attachment.
+    pub fn record_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) -> bool {
+        let known = state.volumes().get(&volume);
+        let known = known.filter(|known| known.generation == report.generation);
+        let Some(holder) = known.and_then(|known| known.holder.as_ref()) else {
+            return false;
+        };
+        if !self.follows(volume) {
+            self.unfollowed.insert(volume);
+        }
+        if let Some(node) = report.repair_worker
+            && holder.repair_worker
+            && now.saturating_since(self.leader_since) < ms(REPAIR_WORKER_SILENCE_MS)
+        {
+            // Adopt the task that an earlier leader assigned to this repair worker.
+            self.tasks_by_node.insert((node, volume));
+            self.tasks.entry(volume).or_insert(Task {
+                node,
+                generation_seen: report.generation,
+                since: now,
+                released_at: None,
+            });
+        }
+        let before = self.forget_attachment(volume);
+        let before = before.filter(|before| before.report.generation == report.generation);
+        let mut rates = BTreeMap::new();
+        for (index, group) in &report.groups {
+            for (device, progress) in &group.members {
+                let key = (*index, *device);
+                let rate = before.as_ref().and_then(|before| before.rates.get(&key).copied());
+                rates.insert(key, Rate::measure(rate, progress.copied_blocks, now));
+            }
+        }
+        let mut members = report.groups.values().flat_map(|group| group.members.values());
+        let refuses = members.clone().any(|member| member.refuses);
+        let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0)
+            || report.groups.values().any(GroupReport::is_comparing);
+        self.with_trouble.extend(has_trouble.then_some(volume));
+        self.with_refusal.extend((has_trouble && refuses).then_some(volume));
+        let moved = match &before {
+            Some(before) if before.report.groups == report.groups => before.progress_at,
+            _ => now,
+        };
+        self.attachments.insert(
+            volume,
+            Attachment {
+                report,
+                last_seen: now,
+                progress_at: moved,
+                rates,
+                healthy: None,
+            },
+        );
+        true
+    }
+
+    pub(super) fn forget_attachment(&mut self, volume: VolumeId) -> Option<Attachment> {
+        self.unmark(volume);
+        self.with_trouble.remove(&volume);
+        self.with_refusal.remove(&volume);
+        self.attachments.remove(&volume)
+    }
+
+    /// Iterates over all devices, with whether each appears in a recent heartbeat to this leader. Much faster than a
+    /// lookup for each device.
+    pub(crate) fn device_liveness<'a>(
+        &self,
+        state: &'a State,
+        now: Time,
+    ) -> impl Iterator<Item = (&'a DeviceId, &'a Device, bool)> {
+        let mut times = Cursor::new(&self.devices);
+        state.devices().iter().map(move |(id, device)| {
+            let is_fresh = times
+                .seek(id)
+                .is_some_and(|times| now.saturating_since(times.last) < ms(NODE_SILENCE_MS));
+            (id, device, is_fresh && !self.left.contains(id))
+        })
+    }
+
+    /// Returns the time since a heartbeat last listed `device`, or since this server became the leader if none has.
+    pub fn time_since_seen(&self, device: &DeviceId, now: Time) -> Duration {
+        let times = self.devices.get(device).map_or(self.leader_since, |times| times.last);
+        now.saturating_since(times)
+    }
+
+    /// Whether `device` appears to be served by a node. A new leader assumes so for its first `NODE_SILENCE_MS`.
+    pub fn is_served(&self, device: &DeviceId, now: Time) -> bool {
+        self.time_since_seen(device, now) < ms(NODE_SILENCE_MS) && !self.left.contains(device)
+    }
+
+    /// Whether this leader was elected too recently to know if `device` is served. Such a device counts as served, so
+    /// that no replica is moved off it, but should not get new replicas.
+    pub fn is_unknown(&self, device: &DeviceId, now: Time) -> bool {
+        let has_just_begun = now.saturating_since(self.leader_since) < ms(NODE_SILENCE_MS);
+        has_just_begun && !self.devices.contains_key(device) && !self.left.contains(device)
+    }
+
+    /// Returns how long `device` has appeared in heartbeats without interruption, or `None` if it is unresponsive or
+    /// has not been reported yet.
+    pub fn served_for(&self, device: &DeviceId, now: Time) -> Option<Duration> {
+        let times = self.devices.get(device)?;
+        self.is_served(device, now).then(|| now.saturating_since(times.since))
+    }
+
+    /// Whether `node` appears to be alive. A new leader assumes so for its first `NODE_SILENCE_MS`.
+    pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
+        let times = self.nodes.get(&node).copied().unwrap_or(self.leader_since);
+        now.saturating_since(times) < ms(NODE_SILENCE_MS) && !self.shutdowns.contains_key(&node)
+    }
+
+    /// Whether this leader was elected too recently to know if `node` is alive.
+    pub fn is_node_unknown(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && !self.nodes.contains_key(&node)
+    }
+
+    /// Whether any heartbeat to this leader has listed `device`.
+    pub(super) fn was_seen(&self, device: &DeviceId) -> bool {
+        self.devices.contains_key(device)
+    }
+
+    /// Whether the holder's latest report says that the in-sync replica of group `id` on `device` lacks blocks.
+    pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
+        let said = self
+            .attachment(id.volume)
+            .and_then(|report| report.groups.get(&id.index));
+        // If the volume was released with equal replicas, that is newer than any report.
+        said.is_some_and(|said| said.lacks(device))
+            && state
+                .volumes()
+                .get(&id.volume)
+                .is_some_and(|volume| !volume.replicas_equal)
+    }
+
+    /// Returns the in-sync members that block their group's I/O by rejecting the holder's requests to compare replicas,
+    /// according to recent reports from holders.
+    pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
+        let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
+        let mut refusing = BTreeSet::new();
+        if self.planted.is(Planted::LeftRefusing) {
+            return refusing;
+        }
+        let reported = self.with_refusal.iter().map(|id| (*id, &self.attachments[id]));
+        for (volume, known) in reported.filter(|(_, it)| is_fresh(it)) {
+            for (&index, group) in &known.report.groups {
+                let members = group.members.iter().filter(|(_, member)| member.refuses);
+                refusing.extend(members.map(|(device, _)| (GroupId { volume, index }, *device)));
+            }
+        }
+        refusing
+    }
+
+    /// Returns the milliseconds since the last heartbeat of `node`, or `None` if this leader has received none.
+    pub fn last_seen_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
+        let times = self.nodes.get(&node)?;
+        Some(now.saturating_since(*times).as_millis() as u64)
+    }
+
+    /// Returns the latest report from the holder of `volume`.
+    pub fn attachment(&self, volume: VolumeId) -> Option<&AttachmentReport> {
+        self.attachments.get(&volume).map(|known| &known.report)
+    }
+
+    /// Returns the measured rate, in blocks per second, at which data is copied to a group member. `None` if it is not
+    /// known yet.
+    pub fn rate(&self, volume: VolumeId, index: GroupIndex, device: DeviceId) -> Option<u64> {
+        let rates = &self.attachments.get(&volume)?.rates;
+        rates.get(&(index, device))?.blocks_per_second
+    }
+
+    /// Whether a node has reported unrepaired damage in `volume`.
+    pub fn is_damaged(&self, volume: VolumeId) -> bool {
+        self.damage.contains_key(&volume)
+    }
+
+    /// Iterates over the nodes that report damaged blocks, each with the affected volumes.
+    pub fn damaged(&self) -> impl Iterator<Item = (NodeId, &BTreeSet<VolumeId>)> {
+        self.damaged.iter().map(|(node, volumes)| (*node, volumes))
+    }
+
+    /// Returns the generation of the holder of `volume` if that holder counts as dead, so that a repair worker may
+    /// fence it and take over. `None` if the volume has no holder, or its holder may be alive.
+    ///
+    /// A repair worker or a CLI command counts as dead once it has not reported for a timeout. Any other client counts
+    /// as dead when all of these hold:
+    /// - This leader has known of its attachment for a minute. A client that has just attached has not reported yet,
+    ///   and a new leader has received no reports at all.
+    /// - For a minute it has sent no report, and no node has listed its generation as having a live connection.
+    /// - It cannot be writing to devices that are cut off from this leader (`may_be_partitioned`).
+    ///
+    /// The minute is the setting `dead-after`. A live client may be displaced only if its guest was evicted.
+    pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
+        let known = state.volumes().get(&volume)?;
+        if known.is_evicted() {
+            return Some(known.generation);
+        }
+        let is_repair_worker = !known.unclaimed && known.holder.as_ref()?.repair_worker;
+        let generation = known.generation;
+        let granted = self.known_since(volume, known)?;
+        let times = self
+            .reported_at(volume)
+            .map_or(granted, |reported| reported.max(granted));
+        let unresponsive_for = |bound: u64| {
+            now.saturating_since(times) >= ms(bound) && (is_repair_worker || !self.was_held(volume, bound, state, now))
+        };
+        let is_dead = if is_repair_worker {
+            unresponsive_for(REPAIR_WORKER_SILENCE_MS)
+        } else if known.holder.as_ref().is_some_and(|holder| holder.process.is_command) {
+            unresponsive_for(COMMAND_SILENCE_MS)
+        } else {
+            let mut groups = state.groups_of(volume);
+            unresponsive_for(state.settings().dead_after_ms)
+                && !groups.any(|(_, group)| self.may_be_partitioned(state, known, group, now))
+        };
+        is_dead.then_some(generation)
+    }
+
+    /// If the guest that owns `volume` counts as dead, returns its turn (the sequence number that identifies this
+    /// guest's ownership), so that another guest may take the volume (rule D7). A guest counts as dead if its holder
+    /// does, or if it has had no holder for the `dead-after` timeout.
+    pub fn dead_guest(&self, volume: VolumeId, state: &State, now: Time) -> Option<GuestTurn> {
+        let known = state.volumes().get(&volume).filter(|known| known.guests.is_taken())?;
+        let since = self.guest_known_since(volume, known);
+        let has_waited = since.is_some_and(|since| now.saturating_since(since) >= ms(state.settings().dead_after_ms));
+        let is_dead = match known.is_guest_held() {
+            true => has_waited && self.displaceable(volume, state, now).is_some(),
+            false => has_waited || known.guests.is_displaced || self.planted.is(Planted::ReleaseIsDeath),
+        };
+        is_dead.then_some(known.guests.turn)
+    }
+
+    /// Whether a client could be writing to `group` in a network partition that this leader cannot see, because a write
+    /// quorum of members was unresponsive at some time within the `dead-after` timeout. False once a write quorum has
+    /// been down long enough to count as lost: the client is then presumed lost with those members.
+    fn may_be_partitioned(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
+        let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
+        let dead_after_ms = state.settings().dead_after_ms;
+        let is_live = |device: &DeviceId| {
+            let served = self.served_for(device, now);
+            served.is_some_and(|served| served >= ms(dead_after_ms))
+                && !self.has_recent_mismatch(state.devices()[device].node, dead_after_ms, now)
+        };
+        let unheard = group.in_sync.iter().filter(|device| !is_live(device));
+        let is_lost = |device: &&DeviceId| self.time_since_seen(device, now) >= self.timeout;
+        unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
+    }
+
+    /// Whether a guest holds the volume and has reported recently. Call this after [`follow`](Self::follow), which
+    /// drops the reports of earlier holders.
+    pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
+        volume.is_held_for_guest()
+            && self
+                .reported_at(id)
+                .is_some_and(|at| now.saturating_since(at) < ms(HOLDER_SILENCE_MS))
+    }
+
+    /// Whether the replicas of `volume` may differ and only a repair worker can reconcile them. That is the case if the
+    /// volume has stayed detached for `UNEQUAL_REPLICAS_PAUSE_MS`, its holder has died, or a repair worker already
+    /// holds it.
+    pub(crate) fn needs_equal_replicas(&self, volume: VolumeId, state: &State, now: Time) -> bool {
+        let Some(known) = state.volumes().get(&volume).filter(|known| !known.replicas_equal) else {
+            return false;
+        };
+        if self.planted.is(Planted::LeftUnsettled) {
+            return false;
+        }
+        match &known.holder {
+            None => {
+                let since = self.known_since(volume, known);
+                since.is_some_and(|since| now.saturating_since(since) >= ms(UNEQUAL_REPLICAS_PAUSE_MS))
+            }
+            Some(holder) => holder.repair_worker || self.displaceable(volume, state, now).is_some(),
+        }
+    }
+
+    /// Returns the time at which the repair of `volume` last reported progress, and whether replicas are being
+    /// compared. `None` if there is no report.
+    pub(crate) fn progress(&self, volume: VolumeId) -> Option<(Time, bool)> {
+        let known = self.attachments.get(&volume)?;
+        let compares = |group: &GroupReport| {
+            let mut members = group.members.values();
+            group.phase == GroupPhase::Reconciling || members.any(|member| member.connected && member.comparing)
+        };
+        Some((known.progress_at, known.report.groups.values().any(compares)))
+    }
+
+    /// Returns the volumes that `node` is assigned to repair, each with its generation at the time of assignment.
+    pub fn tasks_of(&self, node: NodeId) -> Vec<(VolumeId, Generation)> {
+        let listed = self
+            .tasks_by_node
+            .range((node, VolumeId(0))..=(node, VolumeId(u64::MAX)));
+        let tasks = listed
+            .filter_map(|(_, id)| self.tasks.get_key_value(id))
+            .filter(|(_, task)| task.node == node);
+        tasks.map(|(volume, task)| (*volume, task.generation_seen)).collect()
+    }
+
+    /// Whether `node` is assigned to repair `volume`.
+    pub fn is_repaired_by(&self, volume: VolumeId, node: NodeId) -> bool {
+        self.tasks.get(&volume).is_some_and(|task| task.node == node)
+    }
+}
+
+impl Rate {
+    /// Updates the copy rate from a new report. Averages the previous rate with the new measurement to smooth it.
+    fn measure(before: Option<Rate>, copied_blocks: u64, now: Time) -> Rate {
+        let fresh = |blocks_per_second| Rate {
+            copied_blocks,
+            since: now,
+            blocks_per_second,
+        };
+        let Some(before) = before else { return fresh(None) };
+        let Some(copied) = copied_blocks.checked_sub(before.copied_blocks) else {
+            // The counter went backwards, so the copy has restarted.
+            return fresh(None);
+        };
+        let span = now.saturating_since(before.since);
+        if span < ms(RATE_SAMPLE_MS) {
+            return before;
+        }
+        let measured = u64::try_from(u128::from(copied) * 1000 / span.as_millis()).unwrap_or(u64::MAX);
+        let smooth = match before.blocks_per_second {
+            Some(known) => known / 2 + measured / 2 + (known & measured & 1),
+            None => measured,
+        };
+        fresh(Some(smooth))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time::ZERO + Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn a_rate_is_measured_over_seconds_and_restarts_with_the_count() {
+        let first = Rate::measure(None, 100, at(0));
+        assert_eq!(first.blocks_per_second, None);
+        let early = Rate::measure(Some(first), 150, at(RATE_SAMPLE_MS - 1));
+        assert_eq!(early, first, "too short to tell");
+        let second = Rate::measure(Some(first), 100 + 4000, at(2000));
+        assert_eq!(second.blocks_per_second, Some(2000));
+        let third = Rate::measure(Some(second), 4100 + 2000, at(4000));
+        assert_eq!(third.blocks_per_second, Some(1500));
+        let restarted = Rate::measure(Some(third), 5, at(6000));
+        assert_eq!(restarted.blocks_per_second, None);
+    }
+
+    #[test]
+    fn a_device_is_served_without_a_pause_from_when_it_came_back() {
+        let mut view = Observations::default();
+        let device = DeviceId::default();
+        view.reset(at(1000));
+        assert_eq!(view.served_for(&device, at(1500)), None, "it was not heard of");
+        assert!(view.is_served(&device, at(1500)), "but it has time to be");
+        view.record_device(device, at(2000));
+        view.record_device(device, at(5000));
+        assert_eq!(view.served_for(&device, at(5500)), Some(Duration::from_millis(3500)));
+        assert_eq!(view.served_for(&device, at(5000 + NODE_SILENCE_MS)), None);
+        view.record_device(device, at(20_000));
+        assert_eq!(view.served_for(&device, at(21_000)), Some(Duration::from_millis(1000)));
+        assert_eq!(view.time_since_seen(&device, at(26_000)), Duration::from_millis(6000));
+    }
+}

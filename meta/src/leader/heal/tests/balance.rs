@@ -1,0 +1,320 @@
+//! Balancing, levels of fullness, profiles, and their explanations. Devices have 1 TiB, and full groups 3 % of that.
+
+use cairn_api::Code;
+
+use super::*;
+use crate::leader::heal::balance::Phase;
+use crate::leader::heal::explain::{Diagnosis, explain};
+use crate::leader::retention::ViewBytes;
+use crate::state::placement::Obstacle;
+use crate::state::profiles::{Medium, Profile};
+
+const TIB: u64 = 1 << 40;
+const V: VolumeId = VolumeId(1);
+
+impl Story {
+    /// A node in each of these racks, and a full volume of so many groups with a guest.
+    fn filled(racks: &[&str], groups: u64) -> Story {
+        let mut story = Story::new();
+        (story.fixture, story.alive) = (Fixture::new(0), vec![]);
+        story.view.reset(story.now);
+        racks.iter().for_each(|rack| story.add(rack));
+        story.fixture.apply(create("v", groups * 32 * GIB)).unwrap();
+        assert_eq!(story.fixture.0.groups().len() as u64, groups);
+        story.attach(1, false);
+        story.measure();
+        story
+    }
+
+    fn add(&mut self, rack: &str) {
+        let number = self.fixture.0.nodes().len() as u8 + 1;
+        self.fixture
+            .apply(node(
+                &format!("n{number}"),
+                ["", rack, ""],
+                vec![registration(device(number))],
+            ))
+            .unwrap();
+        self.alive.push(number);
+    }
+
+    fn uses(number: u8, used_bytes: u64) -> ReportDevices {
+        let report = DeviceReport {
+            id: device(number),
+            capacity_bytes: TIB,
+            used_bytes,
+            commit_seq: CommitSeq(0),
+            failed: false,
+            trouble: String::new(),
+        };
+        ReportDevices { devices: vec![report] }
+    }
+
+    /// The devices report what they hold.
+    fn measure(&mut self) {
+        for (number, count) in (1..).zip(self.counts()) {
+            self.fixture
+                .apply(Story::uses(number, count as u64 * 32 * GIB))
+                .unwrap();
+            self.view.usage.begin_report(device(number));
+            let is_held = |id: &&GroupId| self.fixture.0.groups()[*id].in_sync.contains(&device(number));
+            for id in self.fixture.0.groups_on(&device(number)).iter().filter(is_held) {
+                let views = vec![(
+                    Layer(0),
+                    ViewBytes {
+                        new: 32 * GIB,
+                        exclusive: 0,
+                    },
+                )];
+                self.view
+                    .usage
+                    .record(&self.fixture.0, &device(number), *id, views, self.now);
+            }
+            self.view.usage.end_report(device(number));
+        }
+    }
+
+    fn counts(&self) -> Vec<usize> {
+        let state = &self.fixture.0;
+        state
+            .devices()
+            .keys()
+            .map(|id| state.groups().values().filter(|it| it.in_sync.contains(id)).count())
+            .collect()
+    }
+
+    fn moves(&self) -> Vec<(GroupId, Move)> {
+        self.fixture
+            .0
+            .groups()
+            .iter()
+            .filter_map(|(id, it)| Some((*id, it.moving.clone()?)))
+            .collect()
+    }
+
+    fn change(&mut self, id: GroupId, change: impl FnOnce(&mut Group)) {
+        let mut group = self.fixture.0.groups()[&id].clone();
+        change(&mut group);
+        group.in_sync.sort();
+        self.fixture.0.put_group(id, group);
+    }
+
+    /// Returns the number of moves that the holder has carried out.
+    fn move_for_a_second(&mut self) -> usize {
+        self.pass(1);
+        let moves = self.moves();
+        for &(id, Move { from, to, .. }) in &moves {
+            self.change(id, |group| {
+                group.in_sync.retain(|it| *it != from);
+                group.in_sync.push(to);
+                (group.stale, group.rebuilding, group.moving) = (vec![from], vec![], None);
+            });
+        }
+        moves.len()
+    }
+
+    /// The holder carries out all moves for two minutes, and devices report late. Returns the number of moves.
+    fn settle(&mut self) -> usize {
+        let mut count = 0;
+        for second in 0..120 {
+            count += self.move_for_a_second();
+            if second % 30 == 0 {
+                self.measure();
+            }
+        }
+        count
+    }
+
+    fn set(&mut self, number: u8, weight: u32, medium: Option<Medium>) {
+        let device = device(number);
+        let weight = Some(weight);
+        let medium = Some(medium);
+        self.fixture
+            .apply(UpdateDevice {
+                device,
+                weight,
+                medium,
+                iops: None,
+            })
+            .unwrap();
+    }
+
+    fn phase(&self) -> Phase {
+        self.view.balancing.pools[&None].phase
+    }
+
+    fn first_why(&self) -> Diagnosis {
+        explain(&self.fixture.0, &self.view, self.now, None, |_| true)
+            .0
+            .remove(0)
+            .diagnosis
+    }
+}
+
+#[test]
+fn new_devices_fill_up_and_no_replica_moves_twice() {
+    let mut story = Story::filled(&[""; 3], 22);
+    (0..3).for_each(|_| story.add(""));
+    assert_eq!(
+        (story.settle(), story.counts(), story.phase()),
+        (33, vec![11; 6], Phase::Balanced)
+    );
+    story.set(1, 50, None);
+    story.settle();
+    assert_eq!((story.counts(), story.settle()), (vec![6, 12, 12, 12, 12, 12], 0));
+}
+
+#[test]
+fn balancing_keeps_the_racks_apart_and_says_so() {
+    let mut story = Story::filled(&["a", "b", "c"], 20);
+    story.add("a");
+    assert_eq!(
+        (story.settle(), story.counts(), story.phase()),
+        (10, vec![10, 20, 20, 10], Phase::Blocked)
+    );
+    let (_, obstacles) = story.view.balancing.pools[&None].blocked.as_ref().unwrap();
+    assert_eq!(obstacles.counts[&Obstacle::Closer], 2);
+    let pool = story.fixture.0.pools(|_| false, |_| 0).remove(0);
+    assert_eq!(pool.writable_bytes / GIB, 972 - 640, "the fourth device adds nothing");
+}
+
+#[test]
+fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
+    let mut story = Story::filled(&["a", "b", "c"], 20);
+    story.add("a");
+    assert_eq!((0..60).map(|_| story.move_for_a_second()).sum::<usize>(), 10);
+    story.fixture.apply(Story::uses(4, 320 * GIB)).unwrap();
+    let leftover = |story: &Story| story.view.usage.leftover_bytes(&story.fixture.0, &device(1)) / GIB;
+    assert_eq!((leftover(&story), story.phase()), (320, Phase::Freeing));
+
+    story.add("d");
+    let state = &story.fixture.0;
+    let usage = &story.view.usage;
+    let before = state.pools(|_| false, |id| usage.leftover_bytes(state, id))[0].writable_bytes;
+    story.measure();
+    let after = story.fixture.0.pools(|_| false, |_| 0)[0].writable_bytes;
+    assert_eq!((leftover(&story), after), (0, before));
+}
+
+#[test]
+fn replicas_leave_a_closed_device_against_the_weights_and_do_not_come_back() {
+    let mut story = Story::filled(&[""; 3], 29);
+    assert_eq!(story.fixture.refused(create("w", GIB)), Code::NoSpace);
+    story.add("");
+    story.set(4, 1, None);
+    assert_eq!(
+        (story.settle(), story.counts(), story.settle()),
+        (6, vec![27, 27, 27, 6], 0)
+    );
+}
+
+#[test]
+fn moves_end_for_a_pause_and_for_a_repair() {
+    let mut story = Story::filled(&[""; 3], 20);
+    story.add("");
+    for (is_paused, moves) in [
+        (false, BALANCE_MOVES_PER_DEVICE),
+        (true, 0),
+        (false, BALANCE_MOVES_PER_DEVICE),
+    ] {
+        story
+            .fixture
+            .apply(ChangeSettings {
+                balance_paused: Some(is_paused),
+                ..Default::default()
+            })
+            .unwrap();
+        story.pass(15);
+        assert_eq!(story.moves().len(), moves);
+    }
+    let (id, moving) = story.moves().remove(0);
+    story.change(id, |group| {
+        let other = group.in_sync.iter().position(|it| *it != moving.from).unwrap();
+        group.joining.push(group.in_sync.remove(other));
+    });
+    story.pass(5);
+    assert_eq!((story.settle(), story.phase()), (1, Phase::AwaitsRepairs));
+}
+
+#[test]
+fn an_ejected_replica_on_a_full_device_is_rebuilt_when_the_explanation_finds_a_place() {
+    let mut story = Story::filled(&[""; 3], 1);
+    story.add("");
+    story.set(4, 0, None);
+    story.fixture.apply(Story::uses(3, TIB / 100 * 95)).unwrap();
+    story.configure(&[1, 2], &[]);
+    story.pass(2);
+    let why = story.first_why();
+    let expected =
+        "it is full; no device can take the replica: of 4 devices, 3 are in the group already, 1 is at weight 0";
+    assert_eq!((why.message.as_str(), story.group().stale), (expected, vec![device(3)]));
+    story.set(4, 100, None);
+    assert_eq!(story.first_why().reason, "queued");
+    story.pass(1);
+    assert_eq!(story.group().rebuilding, [device(4)]);
+}
+
+#[test]
+fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
+    let mut story = Story::filled(&[""; 3], 8);
+    (0..3).for_each(|_| story.add(""));
+    (1..=6).for_each(|number| story.set(number, 100, Some(if number < 4 { Medium::Hdd } else { Medium::Ssd })));
+    assert_eq!((story.settle(), story.fixture.0.medium_of(V)), (0, Some(Medium::Hdd)));
+    let profile = |medium, spread| SetProfile {
+        name: "p".into(),
+        profile: Some(Profile {
+            medium: Some(medium),
+            labels: Default::default(),
+            replicas: 3,
+            write_quorum: 2,
+            spread,
+            qos: Default::default(),
+        }),
+    };
+    assert_eq!(
+        story.fixture.refused(profile(Medium::Hdd, Spread::Rack)),
+        Code::NotEnoughDevices
+    );
+    story.fixture.apply(profile(Medium::Hdd, Spread::Host)).unwrap();
+    story
+        .fixture
+        .apply(crate::state::labels::tests::update("v", |it| {
+            it.profile = Some("p".into())
+        }))
+        .unwrap();
+    story.fixture.apply(profile(Medium::Ssd, Spread::Host)).unwrap();
+    assert_eq!((story.settle(), story.counts()), (24, vec![0, 0, 0, 8, 8, 8]));
+
+    let unforced = |name, bytes| CreateVolume {
+        force: false,
+        ..create(name, bytes)
+    };
+    assert_eq!(
+        story.fixture.refused(unforced("w", 4 * TIB - 255 * GIB)),
+        Code::Overcommitted
+    );
+    story.fixture.apply(unforced("w", 4 * TIB - 256 * GIB)).unwrap();
+    story.fixture.apply(Story::uses(4, TIB / 10 * 9)).unwrap();
+    assert_eq!(
+        (story.fixture.refused(create("x", GIB)), story.counts()[0]),
+        (Code::NoSpace, 0)
+    );
+}
+
+#[test]
+fn the_forecast_follows_the_usual_day() {
+    let mut state = Fixture::new(1).0;
+    let forecasts = Vec::from_iter((1..).zip([10, 20, 30, 700, 710]).map(|(day, gib)| {
+        let time_ms = day * 86_400_000;
+        let command = Story::uses(1, gib * GIB).into();
+        state
+            .apply(&Logged {
+                time_ms,
+                by: None,
+                command,
+            })
+            .unwrap();
+        state.days_until_full(&state.pools(|_| false, |_| 0)[0], time_ms)
+    }));
+    assert_eq!(forecasts, [None, None, None, Some(27), Some(26)]);
+}

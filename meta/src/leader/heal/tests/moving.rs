@@ -1,0 +1,515 @@
+//! Replicas that are to be elsewhere: nodes that are emptied, and devices that have moved.
+
+use super::*;
+use crate::leader::heal::condition::{HealthEvaluator, RepairState};
+use crate::state::Refusal;
+
+fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
+    let command = DrainNode {
+        node: NodeId(number.into()),
+        drain,
+        silent: vec![],
+    };
+    story.fixture.apply(command).map(drop)
+}
+
+/// The holder lets who is to take a place join, and then exchanges the two.
+fn exchange(story: &mut Story) {
+    let number = |device: &DeviceId| device.uuid.0[0];
+    let group = story.group();
+    let moving = group.moving.expect("a replica moves");
+    let before: Vec<u8> = group.in_sync.iter().map(number).collect();
+    story.configure(&before, &[number(&moving.to)]);
+    assert!(story.group().moving.is_some(), "it is not done yet");
+    let mut after: Vec<u8> = before.into_iter().filter(|n| *n != number(&moving.from)).collect();
+    after.push(number(&moving.to));
+    story.configure(&after, &[]);
+}
+
+fn left_on(story: &Story, number: u8) -> usize {
+    story.fixture.0.replicas_on(NodeId(number.into())).count()
+}
+
+#[test]
+fn a_node_that_is_drained_loses_its_copies_one_by_one_and_gets_no_new_ones() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    drain(&mut story, 2, true).unwrap();
+    assert_eq!(story.count(EventKind::NodeDraining), 1, "once is enough");
+    story.pass_with(None, 2);
+    let group = story.group();
+    let moving = group.moving.clone().expect("its replica moves");
+    assert_eq!((moving.from, moving.to), (device(2), device(4)));
+    assert_eq!((group.in_sync.len(), group.stale), (3, vec![device(4)]));
+    story.pass_with(None, 100);
+    assert_eq!(story.group().epoch, group.epoch, "the rest is the holder's business");
+    exchange(&mut story);
+    assert_eq!(story.group().in_sync, [device(1), device(3), device(4)]);
+    assert_eq!(
+        (story.group().moving, left_on(&story, 2)),
+        (None, 1),
+        "stale, and named still"
+    );
+    story.pass_with(None, 2);
+    assert_eq!((left_on(&story, 2), story.group().stale.len()), (0, 0));
+    // The device is registered anew; the node stays as it is.
+    let again = node("n2", [""; 3], vec![registration(device(2))]);
+    story.fixture.apply(again).unwrap();
+    for number in 0..8 {
+        story.fixture.apply(create(&format!("w{number}"), GIB)).unwrap();
+    }
+    assert_eq!(left_on(&story, 2), 0, "nothing new is put there");
+    drain(&mut story, 2, false).unwrap();
+    story.fixture.apply(create("x", GIB)).unwrap();
+    assert_eq!(left_on(&story, 2), 1);
+}
+
+#[test]
+fn a_node_is_not_drained_where_its_copies_have_no_place() {
+    let mut story = Story::new();
+    for number in [4, 5] {
+        drain(&mut story, number, true).unwrap();
+    }
+    let before = story.fixture.0.clone();
+    let refusal = drain(&mut story, 2, true).unwrap_err();
+    assert_eq!(refusal.code, cairn_api::Code::NotEnoughDevices);
+    assert!(
+        refusal.message.contains("`v`") && refusal.message.contains("add a node"),
+        "{refusal}"
+    );
+    assert!(story.fixture.0 == before, "nothing was changed");
+    drain(&mut story, 4, false).unwrap();
+    drain(&mut story, 2, true).unwrap();
+}
+
+#[test]
+fn a_drain_that_is_ended_leaves_copies_where_they_are() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 2);
+    assert!(story.group().moving.is_some());
+    drain(&mut story, 2, false).unwrap();
+    story.pass_with(None, 2);
+    let group = story.group();
+    assert_eq!(
+        (group.moving, group.stale.len(), group.in_sync.contains(&device(2))),
+        (None, 0, true)
+    );
+    assert_eq!(story.count(EventKind::Released), 1);
+}
+
+/// Device 1 was away when device 4 was ready to take the place of 2, which was needed still.
+#[test]
+fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 2);
+    story.configure(&[1, 2, 3], &[4]);
+    story.configure(&[1, 2, 3, 4], &[]);
+    let moving = Move {
+        purpose: MovePurpose::Safety,
+        from: device(2),
+        to: device(4),
+    };
+    assert_eq!(story.group().moving, Some(moving.clone()));
+    // Whether it is wanted or not: somebody has to go.
+    drain(&mut story, 2, false).unwrap();
+    story.pass_with(None, 30);
+    assert_eq!((story.group().moving, story.group().in_sync.len()), (Some(moving), 4));
+    let mut other = story.fixture.0.clone();
+    story.configure(&[1, 3, 4], &[]);
+    assert_eq!(story.group().moving, None);
+    // If another one leaves the replica stays where it is, until it is looked anew.
+    std::mem::swap(&mut story.fixture.0, &mut other);
+    story.configure(&[2, 3, 4], &[]);
+    assert_eq!(story.group().moving, None);
+}
+
+#[test]
+fn who_takes_a_place_is_replaced_when_it_is_lost_and_nobody_moves_while_a_copy_is_missing() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 2);
+    story.dies(4);
+    story.pass_with(None, 70);
+    let moving = story.group().moving.expect("it goes on");
+    assert_eq!((moving.from, moving.to), (device(2), device(5)));
+    exchange(&mut story);
+    story.pass_with(None, 2);
+
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.dies(3);
+    story.pass_with(None, 10);
+    story.configure(&[1, 2], &[]);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 20);
+    assert_eq!(story.group().moving, None, "the third replica comes first");
+    story.pass_with(None, 50);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(4)]));
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.pass_with(None, 2);
+    assert!(story.group().moving.is_some());
+}
+
+#[test]
+fn a_move_whose_target_is_lost_begins_anew_towards_the_host_that_the_copy_leaves() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    let drain = DrainDevice {
+        device: device(2),
+        drain: true,
+        unresponsive: vec![],
+    };
+    story.fixture.apply(drain).unwrap();
+    story.pass_with(None, 2);
+    story.dies(4);
+    story.dies(5);
+    let devices = vec![registration(device(2)), registration(device(6))];
+    story.fixture.apply(node("n2", [""; 3], devices)).unwrap();
+    story.pass_with(None, 80);
+    assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(6)));
+}
+
+#[test]
+fn a_volume_that_nobody_holds_is_moved_by_a_repair_worker() {
+    let mut story = Story::new();
+    drain(&mut story, 2, true).unwrap();
+    story.pass(3);
+    assert!(story.group().moving.is_some() && story.keeper().is_some());
+    let keeper = story.keeper().unwrap().0 as u8;
+    story.attach(8, true);
+    exchange(&mut story);
+    story.detach(true);
+    story.pass_with(Some(keeper), 3);
+    assert_eq!((story.keeper(), left_on(&story, 2)), (None, 0));
+}
+
+/// Racks a, b and c.
+fn in_racks(story: &mut Story) {
+    for (number, rack) in [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "b")] {
+        let domain = ["", rack, ""];
+        let registered = node(&format!("n{number}"), domain, vec![registration(device(number))]);
+        story.fixture.apply(registered).unwrap();
+    }
+}
+
+#[test]
+fn a_copy_that_stands_too_close_to_another_moves_to_where_there_is_room_and_stays_there() {
+    let mut story = Story::new();
+    in_racks(&mut story);
+    story.attach(1, false);
+    story.pass_with(None, 100);
+    assert_eq!(story.group().moving, None, "a, b and c: as far apart as can be");
+    // The device of rack c is put into a host of rack b, and there is still another one in c.
+    let moved = node("n3", ["", "b", ""], vec![registration(device(3))]);
+    story.fixture.apply(moved).unwrap();
+    story.pass_with(None, SPREAD_INTERVAL_MS / 1000 + 1);
+    let moving = story.group().moving.expect("rack c has room");
+    assert!([device(2), device(3)].contains(&moving.from), "{moving:?}");
+    assert_eq!(moving.to, device(4));
+    exchange(&mut story);
+    let epoch = story.group().epoch;
+    story.pass_with(None, 200);
+    assert_eq!(story.group().moving, None);
+    assert_eq!(
+        story.group().epoch.0,
+        epoch.0 + 1,
+        "the former one is let go, and that is all"
+    );
+    assert_eq!(story.count(EventKind::Moving), 1);
+}
+
+#[test]
+fn copies_do_not_follow_a_device_that_goes_to_and_fro_and_wait_for_all_repairs() {
+    let mut story = Story::new();
+    in_racks(&mut story);
+    story.attach(1, false);
+    for round in 0..20 {
+        let rack = if round % 2 == 0 { "b" } else { "c" };
+        story.dies(3);
+        story.pass_with(None, 8);
+        let moved = node("n3", ["", rack, ""], vec![registration(device(3))]);
+        story.fixture.apply(moved).unwrap();
+        story.alive.push(3);
+        story.pass_with(None, 20);
+    }
+    assert_eq!(story.count(EventKind::Moving), 0);
+}
+
+#[test]
+fn copies_are_spread_while_a_node_stays_empty_for_as_long_as_its_operator_likes() {
+    let mut story = Story::new();
+    in_racks(&mut story);
+    story.attach(1, false);
+    story.pass_with(None, 100);
+    drain(&mut story, 5, true).unwrap();
+    let moved = node("n3", ["", "b", ""], vec![registration(device(3))]);
+    story.fixture.apply(moved).unwrap();
+    story.pass_with(None, SPREAD_INTERVAL_MS / 1000 + 1);
+    assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(4)));
+}
+
+#[test]
+fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once_more() {
+    let mut story = Story::new();
+    drain(&mut story, 2, true).unwrap();
+    story.pass(3);
+    let keeper = story.keeper().expect("its replica moves").0 as u8;
+    story.attach(8, true);
+    exchange(&mut story);
+    // Another replica is to move now; the repair worker has not looked since, and gives the volume back.
+    drain(&mut story, 3, true).unwrap();
+    story.pass_with(Some(keeper), 3);
+    assert!(story.group().moving.is_some());
+    story.detach(true);
+    let given_back = story.fixture.0.volumes()[&VolumeId(1)].generation;
+    story.pass(UNEQUAL_REPLICAS_PAUSE_MS / 1000 + 1);
+    let task = story.view.tasks.get(&VolumeId(1)).copied();
+    assert_eq!(
+        task.map(|task| task.generation_seen),
+        Some(given_back),
+        "it is told anew"
+    );
+}
+
+/// Of replicas that are on their way the others of their groups are lost, and they will never arrive.
+#[test]
+fn moves_that_lead_nowhere_do_not_keep_a_node_from_being_emptied() {
+    let mut story = Story::new();
+    for number in [6, 7] {
+        let more = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
+        story.fixture.apply(more).unwrap();
+        story.alive.push(number);
+    }
+    let create_apart = |name: &str, apart: [u8; 4]| CreateVolume {
+        silent: apart.map(device).to_vec(),
+        ..create(name, GIB)
+    };
+    for number in 1..DRAINS_MAX {
+        let volume = create_apart(&format!("w{number}"), [4, 5, 6, 7]);
+        story.fixture.apply(volume).unwrap();
+    }
+    story.fixture.apply(create_apart("x", [1, 2, 3, 7])).unwrap();
+    drain(&mut story, 2, true).unwrap();
+    story.pass(10);
+    let groups = story.fixture.0.groups().values();
+    assert_eq!(groups.filter(|group| group.moving.is_some()).count(), DRAINS_MAX);
+    story.dies(1);
+    story.dies(3);
+    story.pass(10);
+    drain(&mut story, 4, true).unwrap();
+    story.pass(2);
+    let id = story.fixture.0.find(&by_name("x")).unwrap().0;
+    let (_, group) = story.fixture.0.groups_of(id).next().unwrap();
+    assert_eq!(group.moving.as_ref().map(|moving| moving.to), Some(device(7)));
+}
+
+/// Twelve volumes that could grow to the size of the device on which they take a quarter together.
+#[test]
+fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() {
+    for (used, free, is_possible) in [(10, 30, true), (10, 9, false), (40, 15, false), (40, 40, true)] {
+        let mut story = Story::new();
+        for number in 0..11 {
+            let volume = CreateVolume {
+                silent: vec![device(4), device(5)],
+                ..create(&format!("w{number}"), 10 * GIB)
+            };
+            story.fixture.apply(volume).unwrap();
+        }
+        let report = |number: u8| DeviceReport {
+            id: device(number),
+            capacity_bytes: (used + free) * GIB,
+            used_bytes: used * GIB,
+            commit_seq: CommitSeq(0),
+            failed: false,
+            trouble: String::new(),
+        };
+        let devices = (1..=NODES).map(report).collect();
+        story.fixture.apply(ReportDevices { devices }).unwrap();
+        assert_eq!(
+            drain(&mut story, 2, true).is_ok(),
+            is_possible,
+            "{free} GiB are free on each of two, for {used} GiB"
+        );
+    }
+}
+
+/// Both replicas acknowledge each write, so the one that is lost can't be ejected before another device has taken its
+/// place.
+#[test]
+fn where_all_replicas_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    story.attach(1, false);
+    story.dies(2);
+    story.pass_with(None, 50);
+    assert_eq!(story.group().moving, None, "it has time to come back");
+    story.pass_with(None, 15);
+    let moving = story.group().moving.expect("it is not waited for any more");
+    assert_eq!((moving.from, moving.to), (device(2), device(3)));
+    let epoch = story.group().epoch;
+    story.view.reset(story.now);
+    story.pass_with(None, 100);
+    assert_eq!(story.group().epoch, epoch, "a new leader leaves it at that");
+    exchange(&mut story);
+    story.pass_with(None, 2);
+    let group = story.group();
+    assert_eq!((group.in_sync, group.stale), (vec![device(1), device(3)], vec![]));
+}
+
+/// A volume with two replicas and a holder.
+fn held_pair() -> Story {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    story.attach(1, false);
+    story
+}
+
+/// The holder says whether the replica on device 2 refuses to be compared.
+fn hear_refuses(story: &mut Story, refuses: bool) {
+    let progress = Progress {
+        refuses,
+        ..Progress::default()
+    };
+    let group = GroupReport {
+        compared_percent: 100,
+        epoch: story.group().epoch,
+        phase: GroupPhase::Waiting,
+        members: [(device(2), progress)].into(),
+    };
+    story.hear(None, group);
+    story.pass(5);
+}
+
+#[test]
+fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_says_so() {
+    let mut story = held_pair();
+    let mut moving_after = |refuses| {
+        hear_refuses(&mut story, refuses);
+        story.group().moving.map(|moving| (moving.from, moving.to))
+    };
+    assert_eq!(moving_after(false), None);
+    assert_eq!(moving_after(true), Some((device(2), device(3))));
+    assert_eq!(moving_after(false), None);
+    if cairn_proto::planted::BUILT_IN {
+        story.view.planted = cairn_proto::planted::Planted::LeftRefusing;
+        hear_refuses(&mut story, true);
+        assert_eq!(story.group().moving, None, "the bug is caught");
+    }
+}
+
+#[test]
+fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
+    let mut story = held_pair();
+    (3..=NODES).for_each(|node| story.dies(node));
+    story.pass(10);
+    hear_refuses(&mut story, true);
+    let conditions = crate::leader::heal::condition::HealthEvaluator::new;
+    let (totals, unwell) = conditions(&story.fixture.0, &story.view, story.now, &story.settings).survey();
+    assert_eq!((totals.no_spare, unwell.len()), (1, 1));
+}
+
+#[test]
+fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    story.dies(2);
+    story.pass(65);
+    assert!(story.group().moving.is_some() && story.keeper().is_some());
+    story.alive.push(2);
+    story.pass(2);
+    let group = story.group();
+    assert_eq!((group.in_sync, group.stale), (vec![device(1), device(2)], vec![]));
+}
+
+/// The replica that leaves can't be exchanged: of those that would be in sync then too few answer.
+#[test]
+fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node() {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    story.attach(1, false);
+    drain(&mut story, 1, true).unwrap();
+    story.pass_with(None, 2);
+    assert_eq!(story.group().moving.map(|moving| moving.from), Some(device(1)));
+    story.dies(2);
+    story.pass_with(None, 65);
+    assert_eq!(story.group().moving.map(|moving| moving.from), Some(device(2)));
+    exchange(&mut story);
+    story.pass_with(None, 3);
+    assert_eq!(story.group().moving.map(|moving| moving.from), Some(device(1)));
+}
+
+#[test]
+fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
+    let volume = CreateVolume {
+        write_quorum: 3,
+        ..create("v", GIB)
+    };
+    let mut story = Story::of(volume);
+    let state = |story: &Story| {
+        let mut conditions = HealthEvaluator::new(&story.fixture.0, &story.view, story.now, &story.settings);
+        conditions.volume(VolumeId(1)).unwrap().repairs[0].state
+    };
+    story.dies(4);
+    story.dies(5);
+    story.dies(3);
+    story.pass(65);
+    assert_eq!(state(&story), RepairState::NoSpare);
+    story.alive.push(5);
+    story.pass(2);
+    assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(5)));
+    assert_eq!(state(&story), RepairState::Waiting);
+}
+
+/// With two hosts there is no other place for the second replica.
+#[test]
+fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    let anew = DeviceId {
+        incarnation: Incarnation(2),
+        ..device(2)
+    };
+    let registration = node("n2", [""; 3], vec![registration(anew)]);
+    story.fixture.apply(registration).unwrap();
+    (3..=5).for_each(|node| story.dies(node));
+    story.pass(65);
+    let moving = story.group().moving.map(|moving| (moving.from, moving.to));
+    assert_eq!(moving, Some((device(2), anew)));
+}
+
+/// Node 4 has taken the place of node 2, which was needed still: another one was away.
+#[test]
+fn of_a_volume_that_nobody_holds_a_repair_worker_takes_the_copy_that_is_too_many() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 3);
+    story.configure(&[1, 2, 3], &[4]);
+    story.configure(&[1, 2, 3, 4], &[]);
+    drain(&mut story, 2, false).unwrap();
+    story.detach(true);
+    story.pass(3);
+    assert!(story.keeper().is_some());
+    story.attach(8, true);
+    story.configure(&[1, 2, 3], &[]);
+    story.detach(true);
+    story.pass(3);
+    assert_eq!((story.keeper(), left_on(&story, 4)), (None, 0));
+}

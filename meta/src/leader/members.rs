@@ -1,0 +1,260 @@
+//! What the leader knows about the other metadata servers from their Raft messages: whether they are up, their addresses,
+//! clocks and versions.
+
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_proto::planted::Planted;
+use cairn_proto::time::Time;
+use cairn_trust::RootStep;
+
+use crate::leader::{ClusterView, Context, Leader};
+use crate::limits::{MEMBER_SILENCE_MS, READY_ENTRIES};
+use crate::state::Refusal;
+use crate::state::command::Command;
+use crate::state::devices::is_address;
+use crate::state::model::State;
+use crate::state::upgrade::Program;
+
+/// What a metadata server says about itself with each Raft message.
+#[derive(Clone, Debug, Default)]
+pub struct MemberInfo {
+    /// Address at which other processes reach the server.
+    pub address: String,
+    /// Random id of the server's data directory. A new id means that the server has lost its log.
+    pub directory: u64,
+    /// The server's wall clock, as Unix time in milliseconds.
+    pub unix_ms: u64,
+    /// Host name, version and feature level of the server's process.
+    pub program: Program,
+    /// The step of a root key rotation that the server has reached.
+    pub root_step: RootStep,
+}
+
+/// Information from the latest Raft message of another metadata server.
+#[derive(Clone, Debug)]
+pub(crate) struct SeenMember {
+    pub(crate) address: String,
+    pub(crate) directory: u64,
+    pub(crate) last_seen: Time,
+    /// The server's wall clock at the time `last_seen`, as Unix time in milliseconds.
+    pub(crate) unix_ms: u64,
+    pub(crate) program: Program,
+}
+
+impl Leader {
+    /// Records that metadata server `from` has sent a Raft message. Followers record this too, since they need the other
+    /// servers' clocks.
+    pub fn handle_member_message(&mut self, from: u64, info: MemberInfo, now: Time) {
+        let MemberInfo {
+            address,
+            directory,
+            unix_ms,
+            program,
+            root_step,
+        } = info;
+        if self.config.planted.is(Planted::WrongClockRemembered)
+            && let Some(seen) = self.members.get_mut(&from)
+        {
+            seen.unix_ms += now.saturating_since(seen.last_seen).as_millis() as u64;
+            seen.last_seen = now;
+            return;
+        }
+        self.record_root_step(from, root_step);
+        self.members.insert(
+            from,
+            SeenMember {
+                address,
+                directory,
+                last_seen: now,
+                unix_ms,
+                program,
+            },
+        );
+    }
+
+    /// Returns the version of Cairn that metadata server `id` last reported.
+    pub(crate) fn member_version(&self, id: u64) -> Option<&str> {
+        Some(&self.members.get(&id)?.program.version)
+    }
+
+    /// Returns the addresses of all metadata servers. The address that a live member advertises takes precedence over
+    /// the replicated state.
+    ///
+    /// *Why:* 1. All servers get new addresses. 2. The new leader responds to a node before it has corrected the
+    /// state. 3. The node writes the old addresses back into its credential file, and commands on its host reach no
+    /// server.
+    pub(crate) fn addresses(&self, state: &State, own_id: u64, now: Time) -> Vec<String> {
+        let advertised = |id: u64| match id == own_id {
+            true => Some(&self.config.address),
+            false => self
+                .members
+                .get(&id)
+                .filter(|_| self.is_member_alive(id, now))
+                .map(|seen| &seen.address),
+        };
+        let members = state.members().iter();
+        members
+            .map(|(id, member)| {
+                advertised(*id)
+                    .filter(|address| is_address(address))
+                    .unwrap_or(&member.address)
+                    .clone()
+            })
+            .collect()
+    }
+
+    pub(crate) fn is_member_alive(&self, id: u64, now: Time) -> bool {
+        let last_seen = self.members.get(&id).map(|seen| seen.last_seen);
+        last_seen.is_some_and(|last_seen| now.saturating_since(last_seen) < Duration::from_millis(MEMBER_SILENCE_MS))
+    }
+
+    /// Whether this server has been the leader long enough to have received a message from every running metadata
+    /// server.
+    pub(crate) fn knows_members(&self, now: Time) -> bool {
+        now.saturating_since(self.observations.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
+    }
+
+    /// Returns a command that records a server's new address or data directory, if the replicated state is out of date.
+    pub(super) fn due_member_update(&self, cx: &Context<'_>) -> Option<Command> {
+        cx.state.members().keys().find_map(|id| {
+            let (address, directory) = match *id == cx.status.id {
+                true => (&self.config.address, self.config.directory),
+                false => self.members.get(id).map(|seen| (&seen.address, seen.directory))?,
+            };
+            cx.state.member_update(*id, address, directory).map(Command::from)
+        })
+    }
+}
+
+/// Rejects the removal of Raft member `id` if the remaining members could not commit without it. A majority of them
+/// must be responsive and have nearly all of the log. Dead members therefore have to be removed first.
+pub fn check_remaining_quorum(cluster: &ClusterView<'_>, id: u64) -> Result<(), Refusal> {
+    let members = cluster.state.members();
+    if !members.contains_key(&id) || members.len() == 1 {
+        // `State::apply` handles these cases.
+        return Ok(());
+    }
+    let is_ready = |other: u64| {
+        let peer = cluster.status.peers.iter().find(|peer| peer.id == other);
+        let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= cluster.status.applied);
+        other == cluster.status.id || (has_log && cluster.leader.is_member_alive(other, cluster.now))
+    };
+    let left = members.keys().copied().filter(|other| *other != id);
+    let (ready, missing): (Vec<u64>, Vec<u64>) = left.partition(|other| is_ready(*other));
+    let needed = (members.len() - 1) / 2 + 1;
+    if ready.len() >= needed {
+        return Ok(());
+    }
+    if !cluster.leader.knows_members(cluster.now) {
+        // The error below could make an operator remove a healthy server that has not yet responded to the new leader.
+        return Err(Refusal::new(
+            Code::NotReady,
+            "a new leader is just finding out which metadata servers are there: try again",
+        ));
+    }
+    let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
+    Err(Refusal::new(
+        Code::MemberNeeded,
+        format!(
+            "without metadata server {id} only {} of the {} that are left would answer, and {needed} are needed: start again or remove \
+             those that are missing first ({})",
+            ready.len(),
+            members.len() - 1,
+            missing.join(", ")
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use cairn_proto::time::Time;
+
+    use super::*;
+    use crate::leader::LeaderConfig;
+    use crate::limits::MEMBER_SILENCE_MS;
+    use crate::raft::{MetaStatus, PeerProgress};
+    use crate::state::model::{Member, State};
+
+    #[test]
+    fn new_addresses_are_reported_before_the_state_has_them() {
+        let member = |id| {
+            (
+                id,
+                Member {
+                    address: format!("old:{id}"),
+                    directory: id,
+                },
+            )
+        };
+        let state = State::new([1, 2, 3].map(member).into());
+        let mut leader = Leader::new(LeaderConfig {
+            address: "new:1".into(),
+            ..LeaderConfig::default()
+        });
+        leader.handle_member_message(
+            2,
+            MemberInfo {
+                address: "new:2".into(),
+                ..MemberInfo::default()
+            },
+            Time::ZERO,
+        );
+        assert_eq!(leader.addresses(&state, 1, Time::ZERO), ["new:1", "new:2", "old:3"]);
+    }
+
+    /// Server 1 led, and has handed over to be removed. Server 2 has not heard of server 3 yet.
+    #[test]
+    fn a_new_leader_does_not_advise_removing_a_server_it_has_not_seen() {
+        let member = |id| {
+            (
+                id,
+                Member {
+                    address: format!("m{id}:1"),
+                    directory: id,
+                },
+            )
+        };
+        let state = State::new(BTreeMap::from([member(1), member(2), member(3)]));
+        let peer = |id, matched| PeerProgress {
+            id,
+            matched,
+            active: true,
+        };
+        let mut leader = Leader::default();
+        let begun = Time::ZERO + Duration::from_secs(100);
+        leader.observations.reset(begun);
+        let check = |leader: &mut Leader, matched, after_ms| {
+            let cx = Context {
+                state: &state,
+                unix_ms: 0,
+                status: MetaStatus {
+                    id: 2,
+                    leader: 2,
+                    term: 2,
+                    commit: 5000,
+                    applied: 5000,
+                    log: (0, 0),
+                    peers: vec![peer(1, 5000), peer(2, 5000), peer(3, matched)],
+                },
+                is_leader: true,
+                now: begun + Duration::from_millis(after_ms),
+            };
+            check_remaining_quorum(&leader.view(&cx), 1).map_err(|refusal| refusal.code)
+        };
+        assert_eq!(check(&mut leader, 0, 10), Err(Code::NotReady));
+        assert_eq!(check(&mut leader, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
+        let seen = SeenMember {
+            unix_ms: 0,
+            program: Default::default(),
+            address: "m3:1".into(),
+            directory: 3,
+            last_seen: begun,
+        };
+        leader.members.insert(3, seen);
+        assert_eq!(check(&mut leader, 5000, 20), Ok(()));
+    }
+}

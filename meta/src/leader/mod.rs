@@ -1,0 +1,218 @@
+//! The metadata leader: everything that it knows and does beside the Raft log. This module does no I/O and reads no
+//! clock, so the server and the simulator run the same code.
+
+mod attachments;
+pub mod backups;
+pub mod clocks;
+mod commands;
+mod context;
+mod devices;
+mod disks;
+mod duties;
+pub mod exports;
+mod guests;
+pub mod heal;
+mod hosts;
+pub mod keys;
+mod liveness;
+pub(crate) mod load;
+pub mod members;
+pub mod nodes;
+pub mod problems;
+pub mod readers;
+pub mod recovery;
+pub mod retention;
+mod root_steps;
+mod slow_changes;
+pub mod snapshot_jobs;
+mod snapshots;
+pub mod stale_state;
+#[cfg(test)]
+pub(crate) mod testing;
+mod upgrade;
+pub(crate) mod waits;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::{ClientId, NodeId};
+use cairn_proto::planted::Planted;
+use cairn_proto::time::Time;
+
+use crate::leader::backups::monitor::BackupMonitor;
+use crate::leader::heal::Observations;
+use crate::leader::members::SeenMember;
+use crate::leader::retention::Retention;
+use crate::leader::slow_changes::SlowChanges;
+use crate::leader::snapshot_jobs::SnapshotJobs;
+
+use crate::state::upgrade::Program;
+
+pub use self::context::{ClusterView, Context};
+pub use self::duties::{Action, ProposalId, Tick};
+pub use self::members::MemberInfo;
+
+/// The facts about its own process that a metadata server gives to its [`Leader`].
+#[derive(Clone, Debug, Default)]
+pub struct LeaderConfig {
+    /// Address at which other processes reach this server.
+    pub address: String,
+    /// Random id of this server's data directory.
+    pub directory: u64,
+    /// Host name, version and feature level of this process.
+    pub program: Program,
+    /// Start of this process on the monotonic clock.
+    pub started_at: Time,
+    /// Start of this process, as Unix time in milliseconds.
+    pub started_unix_ms: u64,
+    /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
+    pub planted: Planted,
+}
+
+/// The soft state and the duties of the metadata leader.
+///
+/// The replicated [`State`] holds what must survive a crash. `Leader` holds what is only true now, and is too
+/// short-lived for the Raft log: which nodes and clients are up, their latest reports, the other servers' clocks, and
+/// the work in progress. Every metadata server has one, and it is cleared at each election. A new leader therefore
+/// gives every process time to report before it considers any dead.
+///
+/// Inputs, each with a [`Context`] (the state, Raft's status and both clocks):
+/// - `handle_*`: a heartbeat, report or request of another process. Most return the response.
+/// - [`prepare_command`](Self::prepare_command): completes a caller's command with what only the leader knows, or
+///   rejects it, before the owner proposes it.
+/// - [`tick`](Self::tick): runs the duties that are due. Call it after every input, after every applied command, and
+///   at [`poll_timeout`](Self::poll_timeout).
+/// - [`handle_applied`](Self::handle_applied): the outcome of one of the leader's own proposals.
+/// - [`handle_leader_change`](Self::handle_leader_change): Raft has a new leader or term.
+///
+/// Outputs are the [`Action`]s of [`poll_action`](Self::poll_action). Read-only questions go through
+/// [`view`](Self::view); [`health`](crate::health) and [`queries`](crate::queries) are built on it.
+///
+/// Example, a device fails:
+/// 1. `handle_heartbeat` receives the node's heartbeat with `failed` set, and stores the report as urgent. From then
+///    on, new volumes avoid the device.
+/// 2. `tick` finds the urgent report, and queues `Action::Propose` with the command `ReportDevices`.
+/// 3. The owner proposes the command to Raft, and passes its outcome to `handle_applied`.
+/// 4. A later `tick` runs a healing round, which sees the failed device in the state and proposes `ReplaceMember` for
+///    each of its replicas.
+/// 5. If no client has attached such a volume, the response to another node's heartbeat tells that node to attach it
+///    and fill the new replica.
+#[derive(Debug, Default)]
+pub struct Leader {
+    config: LeaderConfig,
+    duties: duties::Duties,
+
+    members: BTreeMap<u64, SeenMember>,
+    /// Registration times of the nodes that have registered recently.
+    registered: BTreeMap<NodeId, Time>,
+    devices: devices::DeviceReports,
+    disks: disks::Disks,
+    listings: devices::ListingLimiter,
+    /// Time of each export's last report, by export name.
+    exports: BTreeMap<String, Time>,
+    guests: guests::GuestReports,
+    readers: readers::Readers,
+    waits: waits::Waits,
+    load: load::Load,
+    /// Liveness information and reports on which healing bases its decisions.
+    observations: Observations,
+    /// Evidence from devices that the replicated state is an old copy.
+    evidence: stale_state::Evidence,
+
+    snapshot_jobs: SnapshotJobs,
+    retention: Retention,
+    backups: BackupMonitor,
+    hosts: hosts::HostApprovals,
+    keys: keys::KeyUse,
+    root_steps: root_steps::RootSteps,
+    /// Clients that have a `Watch` stream open to this server, with their principals.
+    watchers: BTreeSet<(ClientId, String)>,
+
+    problems: problems::ProblemTracker,
+    slow_changes: SlowChanges,
+    /// Unix time in milliseconds of this server's latest backup of the metadata, or of its start if it has made none.
+    metadata_backup_ms: u64,
+}
+
+impl Leader {
+    /// Creates the soft state of a metadata server that has just started.
+    pub fn new(config: LeaderConfig) -> Leader {
+        let mut leader = Leader {
+            metadata_backup_ms: config.started_unix_ms,
+            config,
+            ..Leader::default()
+        };
+        leader.observations.planted = leader.config.planted;
+        leader
+    }
+
+    /// Forgets what was reported under the previous leader or term. Returns the largest parts, because freeing the
+    /// reports of a million volumes takes long enough to delay Raft's heartbeats: drop them on another thread.
+    pub fn handle_leader_change(&mut self, cx: &Context<'_>) -> impl Send + use<> {
+        let discarded = (
+            std::mem::take(&mut self.observations),
+            std::mem::take(&mut self.load),
+            std::mem::replace(&mut self.backups, BackupMonitor::new(cx.now, self.config.planted)),
+        );
+        self.observations.planted = self.config.planted;
+        self.observations.reset(cx.now);
+        self.snapshot_jobs.reset(cx.state);
+        self.retention = Retention::new(cx.now);
+        self.devices = Default::default();
+        self.disks = Default::default();
+        self.exports.clear();
+        self.waits = Default::default();
+        self.evidence = Default::default();
+        self.keys = Default::default();
+        self.root_steps = Default::default();
+        self.problems = Default::default();
+        self.slow_changes = Default::default();
+        discarded
+    }
+
+    /// Records that a caller's command took `latency` from its proposal until it was applied.
+    pub fn record_commit_latency(&mut self, latency: Duration, now: Time) {
+        self.slow_changes.record(latency, now);
+    }
+
+    /// Records that this server's newest backup of the metadata is from the Unix time `unix_ms`.
+    pub fn record_metadata_backup(&mut self, unix_ms: u64) {
+        self.metadata_backup_ms = unix_ms;
+    }
+}
+
+/// Read-only access to the parts, for `health` and `queries`.
+impl Leader {
+    /// Returns the liveness information and reports on which healing bases its decisions.
+    pub fn observations(&self) -> &Observations {
+        &self.observations
+    }
+
+    pub(crate) fn load(&self) -> &load::Load {
+        &self.load
+    }
+
+    pub(crate) fn waits(&self) -> &waits::Waits {
+        &self.waits
+    }
+
+    pub(crate) fn retention(&self) -> &Retention {
+        &self.retention
+    }
+
+    pub(crate) fn backups(&self) -> &BackupMonitor {
+        &self.backups
+    }
+
+    pub(crate) fn slow_changes(&self) -> &SlowChanges {
+        &self.slow_changes
+    }
+
+    pub(crate) fn metadata_backup_ms(&self) -> u64 {
+        self.metadata_backup_ms
+    }
+
+    pub(crate) fn planted(&self) -> Planted {
+        self.config.planted
+    }
+}

@@ -1,0 +1,137 @@
+//! The leader's automatic housekeeping: scheduled snapshots, retention, expiry, and purging when space is short. This
+//! module does no I/O.
+//!
+//! All due work is derived from the replicated state, so a new leader continues where the old one stopped. Invariants:
+//!
+//! 1. The leader deletes only volumes in the trash, expired snapshots, snapshots made by a schedule, and data written
+//!    by an abandoned import.
+//! 2. It never deletes the newest snapshot of a schedule, a snapshot that is being read, or anything protected by a
+//!    lock.
+//! 3. Each command targets one volume or snapshot, so a rejected command blocks nothing else.
+//! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
+//! 5. Nothing is deleted early, unless the operator has allowed that and two nodes are full.
+
+mod policy;
+mod purge;
+mod schedule;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::time::Duration;
+
+use cairn_proto::ids::{DeviceId, Layer, VolumeId};
+use cairn_proto::time::Time;
+pub(crate) use schedule::slot;
+pub use usage::{Usage, ViewBytes};
+
+pub use crate::leader::backups::due::Queues;
+use crate::leader::snapshot_jobs::SnapshotJobs;
+use crate::limits::{FIRST_REPORTS_MS, LOCK_CLOCK_STEP_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
+use crate::state::State;
+use crate::state::command::{AdvanceLockClock, Command};
+use crate::state::watchlist::SweepCursor;
+
+/// The inputs to one round of retention planning: what the leader knows at that time.
+pub struct PlanInputs<'a> {
+    /// The replicated metadata state.
+    pub state: &'a State,
+    /// Space usage of volumes and snapshots, as reported by the nodes.
+    pub usage: &'a Usage,
+    /// Summary of the unfinished backup jobs of each backup store that has a running mover (a backup worker process).
+    /// Decides whether a scheduled backup may start.
+    pub queues: &'a Queues,
+    /// Returns whether a client has the given snapshot open for reading.
+    pub is_read: &'a dyn Fn(VolumeId, Layer) -> bool,
+    /// Returns whether this server's metadata about the volume may come from an old copy of its state. Retention skips
+    /// such a volume, because the old copy may show it in the trash although it has since been restored.
+    pub is_in_doubt: &'a dyn Fn(VolumeId) -> bool,
+    /// Current time on the monotonic clock.
+    pub now: Time,
+    /// Current Unix time in milliseconds, or `None` unless a majority of the metadata servers' clocks agree.
+    pub unix_ms: Option<u64>,
+}
+
+/// The result of one round of retention planning.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// Commands for the leader to propose. The leader must wait for their outcomes before it plans again.
+    pub commands: Vec<Command>,
+    /// Log messages about scheduled snapshots that have failed.
+    pub failures: Vec<String>,
+}
+
+/// The leader's in-memory state for snapshot schedules, expiry and purging.
+#[derive(Debug, Default)]
+pub struct Retention {
+    scheduler: schedule::Scheduler,
+    unfinished: SweepCursor<VolumeId>,
+    ageing: SweepCursor<VolumeId>,
+    locked: SweepCursor<VolumeId>,
+    /// Monotonic time up to which elapsed time has been added to the lock clock, the replicated counter by which
+    /// snapshot locks (protection against deletion) expire.
+    counted: Time,
+    /// The lists that the leader sends to each storage node to enforce: volumes whose tenant is over quota, and
+    /// snapshots that are public.
+    pub(crate) policies: policy::Policies,
+    /// Id of the nearly full device at which the next search for trashed volumes and snapshots to delete early resumes.
+    full_from: DeviceId,
+    /// Time before which no snapshot is taken or deleted automatically, because clients may not yet have told this new
+    /// leader which snapshots they are reading.
+    plan_from: Time,
+    /// Earliest time for the next early deletion of trashed volumes or snapshots from full devices. Before then,
+    /// devices may not have reported the space freed by the last such purge, including one by an earlier leader.
+    next_purge_at: Time,
+}
+
+impl Retention {
+    /// Creates the retention state for a server that became the leader at `now`.
+    pub fn new(now: Time) -> Retention {
+        Retention {
+            plan_from: now + Duration::from_millis(FIRST_REPORTS_MS),
+            next_purge_at: now + Duration::from_millis(ROOM_INTERVAL_MS),
+            counted: now,
+            ..Retention::default()
+        }
+    }
+
+    /// Iterates over the volumes whose scheduled snapshot has failed, with the error.
+    pub fn failing(&self) -> impl Iterator<Item = (VolumeId, &crate::state::Refusal)> {
+        self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why))
+    }
+
+    /// Submits the due scheduled snapshots to `snapshot_jobs`, and returns the deletions and other commands to propose.
+    /// Call it about once a second.
+    pub fn plan(&mut self, moment: &PlanInputs<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
+        if moment.now < self.plan_from {
+            return Plan::default();
+        }
+        let watchlist = moment.state.watchlist();
+        let imports = moment.abandoned_imports(self.unfinished.next_of(&watchlist.unfinished));
+        let due = imports.chain(moment.outdated(self.ageing.next_of(&watchlist.ageing)));
+        let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
+        commands.extend(self.count_time(moment));
+        commands.extend(moment.ended_locks(self.locked.next_of(&watchlist.locked)));
+        if moment.now >= self.next_purge_at && moment.state.settings().purge_when_full {
+            self.next_purge_at = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
+            commands.extend(moment.free_space(&mut self.full_from));
+        }
+        Plan {
+            commands,
+            failures: self.scheduler.step(moment, snapshot_jobs),
+        }
+    }
+
+    /// Returns a command, if one is due, that adds the elapsed time to the lock clock: the replicated counter by which
+    /// snapshot locks (protection against deletion) expire. Losing such a command only makes locks last longer.
+    fn count_time(&mut self, moment: &PlanInputs<'_>) -> Option<Command> {
+        let passed_ms = moment.now.saturating_since(self.counted).as_millis() as u64;
+        let has_locks = !moment.state.watchlist().locked.is_empty();
+        if has_locks && passed_ms < LOCK_CLOCK_STEP_MS {
+            return None;
+        }
+        self.counted += Duration::from_millis(passed_ms);
+        let clock_ms = moment.state.lock_clock_ms + passed_ms;
+        has_locks.then(|| AdvanceLockClock { clock_ms }.into())
+    }
+}

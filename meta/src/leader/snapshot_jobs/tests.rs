@@ -1,0 +1,339 @@
+//! The snapshot scheduler beside healing, with holders that the test plays.
+
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{GroupIndex, GuestName, NodeId, Version};
+use cairn_proto::planted::{BUILT_IN, Planted};
+use cairn_proto::tasks::Reply;
+
+use super::*;
+use crate::leader::heal::{HealSettings, decide};
+use crate::limits::{FREEZE_RESPONSE_MS, HOLD_BACK_MS, HOLDER_SILENCE_MS};
+use crate::state::command::{Attach, FlattenVolume};
+use crate::state::guests::CurrentGuest;
+use crate::state::history::tests::{V, W, clone};
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
+
+struct Story {
+    fixture: Fixture,
+    snapshot_jobs: SnapshotJobs,
+    view: Observations,
+    now: Time,
+    wish: Option<JobRequest>,
+    progress: Option<Progress>,
+    /// The last task of each volume that asks for something.
+    tasks: BTreeMap<VolumeId, Task>,
+    /// Nodes 1 to this one send heartbeats.
+    alive: u8,
+}
+
+impl Story {
+    /// Volumes `v` and `w`, which guests hold. Somebody wants a snapshot of these ones.
+    fn new(volumes: &[VolumeId]) -> Story {
+        let mut fixture = Fixture::with_volume();
+        fixture.apply(create("w", GIB)).unwrap();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        fixture.apply(attach("w", 2, false)).unwrap();
+        let names = volumes.iter().map(|id| (*id, "s".to_string())).collect();
+        let wish = (!volumes.is_empty()).then(|| JobRequest::Snapshots {
+            names,
+            details: SnapshotOptions::default(),
+        });
+        let mut story = Story {
+            fixture,
+            snapshot_jobs: SnapshotJobs::default(),
+            view: Observations::default(),
+            now: Time::ZERO,
+            wish,
+            progress: None,
+            tasks: BTreeMap::new(),
+            alive: 3,
+        };
+        story.pass(1);
+        story
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds * 10 {
+            self.now += Duration::from_millis(100);
+            if let Some(wish) = self.wish.take() {
+                self.progress = Some(self.snapshot_jobs.submit(&self.fixture.0, self.now, None, wish.clone()));
+                self.wish = matches!(self.progress, Some(Progress::Waiting(_))).then_some(wish);
+            }
+            for action in self.snapshot_jobs.step(&self.fixture.0, &mut self.view, self.now) {
+                match action {
+                    Action::Propose { proposal, command, .. } => {
+                        self.snapshot_jobs.applied(proposal, self.fixture.apply(command))
+                    }
+                    Action::SendTask { task, .. } if task.step != Step::Refresh => {
+                        drop(self.tasks.insert(task.volume, task))
+                    }
+                    _ => {}
+                }
+            }
+            for number in 1..=self.alive {
+                self.view.handle_heartbeat(NodeId(number.into()), self.now);
+                self.view.record_device(device(number), self.now);
+            }
+            decide(&self.fixture.0, &mut self.view, self.now, &HealSettings::default());
+        }
+    }
+
+    fn answer(&mut self, volumes: &[VolumeId], reply: Reply) {
+        for task in volumes.iter().map(|id| &self.tasks[id]) {
+            self.snapshot_jobs.handle_response(TaskResponse {
+                volume: task.volume,
+                generation: task.generation,
+                number: task.views.last_number,
+                reply,
+            });
+        }
+        self.pass(1);
+    }
+
+    fn ready(&mut self, id: VolumeId) {
+        self.answer(
+            &[id],
+            Reply::Ready {
+                cut: Version::end_of(self.tasks[&id].generation),
+                size_bytes: GIB,
+            },
+        );
+    }
+
+    fn worker_attaches(&mut self) {
+        assert!(self.view.tasks.contains_key(&V), "no repair worker was called");
+        let displace = self.view.displaceable(V, &self.fixture.0, self.now);
+        self.fixture
+            .apply(Attach {
+                repair_worker: true,
+                displace,
+                ..attach("v", 9, false)
+            })
+            .unwrap();
+        self.pass(1);
+    }
+
+    fn is_refused(&self, code: Code) -> bool {
+        matches!(&self.progress, Some(Progress::Refused(refusal)) if refusal.code == code)
+    }
+}
+
+/// A story with `--freeze`.
+impl Story {
+    fn freezing() -> Story {
+        let mut story = Story::new(&[]);
+        let guest = Guest {
+            name: GuestName([1; 16]),
+            process: Some(7),
+            ..Guest::default()
+        };
+        let last = Default::default();
+        story.fixture.0.volumes.get_mut(&V).unwrap().guests.guest = Some(CurrentGuest { guest, last });
+        let details = SnapshotOptions {
+            freeze: true,
+            ..SnapshotOptions::default()
+        };
+        story.wish = Some(JobRequest::Snapshots {
+            names: vec![(V, "s".to_string())],
+            details,
+        });
+        story.pass(1);
+        assert!(story.tasks.is_empty(), "no cut before the freeze");
+        assert_eq!(
+            story
+                .snapshot_jobs
+                .freeze_orders("stranger", ExportId::default())
+                .count(),
+            0
+        );
+        story
+    }
+
+    fn host_says(&mut self, news: FreezeResponse) {
+        let principal = &self.fixture.0.volumes()[&V].holder.as_ref().unwrap().principal;
+        for order in self.snapshot_jobs.freeze_orders(principal, ExportId::default()) {
+            order.handle_response(news.clone());
+        }
+        self.pass(1);
+    }
+
+    fn was_frozen(&self) -> Option<bool> {
+        let (_, snapshot) = self.fixture.0.volumes()[&V].history.named("s")?;
+        assert_eq!(snapshot.is_frozen, snapshot.freeze_failure.is_none());
+        Some(snapshot.is_frozen)
+    }
+}
+
+#[test]
+fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
+    let too_late = FreezeResponse::Failed("10 s have passed".to_string());
+    for (last, is_frozen) in [
+        (FreezeResponse::Thawed, true),
+        (too_late, false),
+        (FreezeResponse::Frozen, false),
+    ] {
+        let mut story = Story::freezing();
+        story.host_says(FreezeResponse::Frozen);
+        story.host_says(FreezeResponse::Thawed);
+        story.ready(V);
+        assert_eq!(story.was_frozen(), None);
+        story.host_says(last);
+        story.pass(FREEZE_RESPONSE_MS / 1000);
+        assert_eq!(story.was_frozen(), Some(is_frozen));
+    }
+}
+
+#[test]
+fn a_cut_that_is_repeated_after_the_thaw_is_not_frozen() {
+    let mut story = Story::freezing();
+    story.host_says(FreezeResponse::Frozen);
+    story.ready(V);
+    story.answer(&[V], Reply::Aborted { group: None });
+    story.host_says(FreezeResponse::Thawed);
+    story.ready(V);
+    assert_eq!(story.was_frozen(), Some(false));
+}
+
+#[test]
+fn a_repair_worker_takes_the_snapshot_of_a_dead_holder_under_a_new_number() {
+    let mut story = Story::new(&[V]);
+    story.pass(HOLDER_SILENCE_MS / 1000 - 2);
+    assert!(story.view.tasks.is_empty());
+    story.pass(2);
+    let first = story.tasks.clone();
+    story.worker_attaches();
+    assert!(story.tasks[&V].views.last_number > first[&V].views.last_number);
+    story.tasks = first;
+    story.ready(V);
+    assert!(
+        story.fixture.snapshot_names().is_empty(),
+        "the old holder's answer counts no more"
+    );
+    story.ready(V);
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
+fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
+    let only_one_has_closed = |planted| {
+        let mut story = Story::new(&[V, W]);
+        story.view.planted = planted;
+        story.answer(&[V], Reply::Prepared);
+        assert_eq!(story.tasks[&V].step, Step::Prepare);
+        story.answer(&[W], Reply::Prepared);
+        story.answer(&[V], Reply::Closed);
+        story
+    };
+    let holds_back = |story: &Story| matches!(story.tasks[&V].step, Step::Close { hold: Some(_) });
+    if BUILT_IN {
+        assert!(
+            !holds_back(&only_one_has_closed(Planted::GoOnEarly)),
+            "the bug is caught"
+        );
+    }
+    let mut story = only_one_has_closed(Planted::Nothing);
+    assert!(holds_back(&story));
+    story.answer(&[W], Reply::Closed);
+    assert!(story.tasks.values().all(|task| task.step == Step::Resume));
+    story.ready(V);
+    story.fixture.release(W, true);
+    story.pass(1);
+    assert_eq!(
+        (story.tasks[&V].step, story.fixture.snapshot_names()),
+        (Step::Close { hold: None }, vec![])
+    );
+    story.ready(V);
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
+fn a_wish_ends_with_slow_holders_a_waiting_group_or_a_caller_that_is_gone() {
+    let mut story = Story::new(&[V, W]);
+    for _ in HOLD_BACK_MS {
+        assert!(story.wish.is_some());
+        story.answer(&[V, W], Reply::Prepared);
+        story.answer(&[W], Reply::HoldExpired);
+    }
+    assert!(story.is_refused(Code::NotAtOneInstant));
+
+    let mut story = Story::new(&[V]);
+    story.answer(
+        &[V],
+        Reply::Aborted {
+            group: Some(GroupIndex(0)),
+        },
+    );
+    assert!(story.is_refused(Code::GroupWaits));
+
+    let mut story = Story::new(&[V]);
+    story.wish = None;
+    story.pass(JOB_REQUEST_TTL_MS / 1000);
+    assert!(story.snapshot_jobs.jobs.is_empty());
+    assert!(story.fixture.history().last_number > story.tasks[&V].views.last_number);
+}
+
+#[test]
+fn a_forced_rollback_waits_until_a_repair_worker_has_fenced_the_guest() {
+    let mut story = Story::new(&[]);
+    let snapshot = story.fixture.take(V, "s");
+    for force in [false, true] {
+        story.wish = Some(JobRequest::RollBack(story.fixture.rollback(snapshot, force)));
+        story.pass(3);
+        assert_eq!(
+            (story.is_refused(Code::VolumeAttached), story.view.tasks.is_empty()),
+            (!force, !force)
+        );
+    }
+    story.worker_attaches();
+    assert_eq!(
+        (story.tasks[&V].step, &story.fixture.history().rollback),
+        (Step::Settle, &None)
+    );
+    story.fixture.release(V, true);
+    story.pass(1);
+    assert_eq!(story.progress, Some(Progress::Done));
+}
+
+#[test]
+fn telling_and_flattening_wait_for_an_absent_member_unless_somebody_reads() {
+    let mut story = Story::new(&[]);
+    story.fixture.release(V, true);
+    story.alive = 2;
+    story.pass(6);
+    let snapshot = story.fixture.take(V, "s");
+    for (name, kek) in [("plain", None), ("secret", Some("k".to_string()))] {
+        let mut command = clone(V, snapshot, name);
+        command.volume.kek = kek;
+        story.fixture.apply(command).unwrap();
+        story.fixture.apply(FlattenVolume { volume: by_name(name) }).unwrap();
+    }
+    story.pass(1);
+    assert!(story.view.tasks.is_empty());
+    story.view.record_reader(&story.fixture.0, V, story.now);
+    story.pass(1);
+    story.worker_attaches();
+    story.fixture.release(V, true);
+    story.fixture.release(W, true);
+    story.fixture.take(W, "s");
+    story.alive = 3;
+    story.pass(1);
+    assert!(story.view.tasks.keys().eq(&[W, VolumeId(3)]));
+}
+
+#[test]
+fn a_reader_does_not_wait_behind_repairs() {
+    let mut story = Story::new(&[]);
+    for id in (3..12).map(VolumeId) {
+        story.fixture.apply(create(&id.to_string(), GIB)).unwrap();
+        story.fixture.apply(attach(&id.to_string(), 1, false)).unwrap();
+        story.fixture.release(id, false);
+    }
+    story.pass(6);
+    story.fixture.release(V, true);
+    story.fixture.take(V, "s");
+    story.pass(1);
+    assert!(!story.view.tasks.contains_key(&V));
+    story.view.record_reader(&story.fixture.0, V, story.now);
+    story.pass(1);
+    story.worker_attaches();
+}

@@ -1,0 +1,173 @@
+//! Current and past I/O statistics of volumes and devices.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use cairn_api::admin::*;
+use cairn_api::internal::{DeviceSample, IoSample, VolumeSample};
+use cairn_proto::ids::{DeviceId, VolumeId};
+
+use crate::convert::device_named;
+use crate::leader::ClusterView;
+use crate::leader::load::history::Sums;
+use crate::leader::load::{diagnose, total};
+use crate::limits::{LOAD_PAGE_MAX, LOAD_STEP_MS};
+use crate::state::Refusal;
+use crate::state::access::{Access, Rpc};
+use crate::state::command::VolumeRef;
+
+/// Returns the recent load of `volume`, or else of the device with the UUID `device`, or else of the whole cluster.
+pub fn history(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    volume: Option<VolumeRef>,
+    device: &str,
+) -> Result<LoadHistory, Refusal> {
+    cluster.check_leader()?;
+    let load = cluster.leader.load();
+    let history = if let Some(volume) = volume {
+        load.volume_histories.get(&cluster.state.find(&volume)?.0)
+    } else {
+        access.check(Rpc::ListDeviceLoads)?;
+        match device {
+            "" => Some(&load.cluster),
+            uuid => load.device_histories.get(&device_named(cluster.state, uuid)?),
+        }
+    };
+    let points = history.map(|it| it.points(cluster.now, cluster.clocks().stamp_ms(), load.interval() * 3 / 2));
+    Ok(LoadHistory {
+        step_ms: LOAD_STEP_MS as u32,
+        points: points.unwrap_or_default(),
+    })
+}
+
+/// Returns one page of the volumes with I/O, busiest first.
+pub fn volumes(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    request: &ListVolumeLoadsRequest,
+) -> Result<ListVolumeLoadsResponse, Refusal> {
+    cluster.check_leader()?;
+    let ids = BTreeSet::from_iter(request.volume_ids.iter().copied().take(LOAD_PAGE_MAX));
+
+    let matches = |sample: &&VolumeSample| {
+        (ids.is_empty() || ids.contains(&sample.volume_id))
+            && cluster
+                .state
+                .volumes()
+                .get(&VolumeId(sample.volume_id))
+                .is_some_and(|volume| {
+                    access.permits(Rpc::ListVolumeLoads, &volume.tenant, false)
+                        && volume.name.contains(&request.name_contains)
+                })
+    };
+    let mut all = Vec::from_iter(cluster.leader.load().volumes(cluster.now).filter(matches));
+    all.sort_by_cached_key(|it| rank(request.order(), total(it.read, it.write, it.span_ms)));
+    let mut read = Sums::default();
+    let mut write = Sums::default();
+    for sample in &all {
+        read.add(sample.read, 1000.0 / sample.span_ms as f32);
+        write.add(sample.write, 1000.0 / sample.span_ms as f32);
+    }
+    Ok(ListVolumeLoadsResponse {
+        volumes: page(&all, request.offset, request.limit)
+            .map(|it| to_volume_load(cluster, it))
+            .collect(),
+        total: all.len() as u32,
+        read: Some(read.load(1.0)),
+        write: Some(write.load(1.0)),
+    })
+}
+
+/// Returns one page of the devices with I/O, busiest first.
+pub fn devices(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    request: &ListDeviceLoadsRequest,
+) -> Result<ListDeviceLoadsResponse, Refusal> {
+    cluster.check_leader()?;
+    let mut all = Vec::from_iter(cluster.leader.load().devices(cluster.now));
+    all.sort_by_cached_key(|(_, it)| rank(request.order(), total(it.read, it.write, it.span_ms)));
+    let page = page(&all, request.offset, request.limit);
+    Ok(ListDeviceLoadsResponse {
+        devices: page
+            .filter_map(|(id, sample)| to_device_load(cluster, access, id, sample).ok())
+            .collect(),
+        total: all.len() as u32,
+    })
+}
+
+fn rank(order: LoadOrder, sums: Sums) -> Reverse<u64> {
+    let load = sums.load(1.0);
+    Reverse(match order {
+        LoadOrder::Unspecified | LoadOrder::Iops => load.iops,
+        LoadOrder::Bandwidth => load.bytes_per_second,
+        LoadOrder::Latency => load.mean_us,
+    })
+}
+
+fn page<T>(all: &[T], offset: u32, limit: u32) -> impl Iterator<Item = &T> {
+    let limit = if limit == 0 {
+        LOAD_PAGE_MAX
+    } else {
+        LOAD_PAGE_MAX.min(limit as usize)
+    };
+    all.iter().skip(offset as usize).take(limit)
+}
+
+fn to_io_load(sample: Option<IoSample>, span_ms: u32) -> Option<IoLoad> {
+    Some(total(sample, None, span_ms).load(1.0))
+}
+
+pub(crate) fn to_volume_load(cluster: &ClusterView<'_>, sample: &VolumeSample) -> VolumeLoad {
+    let [read_stages, write_stages] = diagnose::stages(sample).map(Some);
+    VolumeLoad {
+        volume_id: sample.volume_id,
+        volume: cluster.state.volumes()[&VolumeId(sample.volume_id)].display_name(),
+        read: to_io_load(sample.read, sample.span_ms),
+        write: to_io_load(sample.write, sample.span_ms),
+        read_stages,
+        write_stages,
+    }
+}
+
+/// Returns the name of volume `id`, or `None` if the caller may not see it.
+pub(crate) fn visible_name(cluster: &ClusterView<'_>, access: &Access, id: VolumeId) -> Option<String> {
+    cluster
+        .may_access(access, Rpc::ListVolumeLoads, id)
+        .then(|| cluster.state.volumes()[&id].display_name())
+}
+
+fn to_device_load(
+    cluster: &ClusterView<'_>,
+    access: &Access,
+    id: &DeviceId,
+    sample: &DeviceSample,
+) -> Result<DeviceLoad, Refusal> {
+    let device = cluster.state.device(id)?;
+    let named = |share: &VolumeShare| {
+        Some(VolumeShare {
+            volume: visible_name(cluster, access, VolumeId(share.volume_id))?,
+            ..*share
+        })
+    };
+    Ok(DeviceLoad {
+        device: id.uuid.to_string(),
+        node: cluster.state.node(device.node)?.name.clone(),
+        path: device.attributes.hardware.path.clone(),
+        read: to_io_load(sample.read, sample.span_ms),
+        write: to_io_load(sample.write, sample.span_ms),
+        queue_us: sample.queue_us.into(),
+        guest_percent: sample.guest_percent,
+        repair_percent: sample.repair_percent,
+        scrub_percent: sample.scrub_percent,
+        volumes: sample.volumes.iter().filter_map(named).collect(),
+        index_miss_percent: sample.index_miss_percent,
+        slow: cluster
+            .leader
+            .load()
+            .speeds
+            .get(id)
+            .is_some_and(|it| it.problem(cluster.now).is_some()),
+    })
+}

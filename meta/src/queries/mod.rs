@@ -1,0 +1,13 @@
+//! Read-only requests that need the leader's soft state. Each is a pure function from a
+//! [`ClusterView`](crate::leader::ClusterView) to a message of the API.
+
+pub mod backups;
+pub mod exports;
+pub mod load;
+pub mod slow;
+pub mod snapshots;
+pub mod space;
+pub mod stop;
+pub mod tenants;
+pub mod upgrade;
+pub mod volumes;

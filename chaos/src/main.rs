@@ -120,6 +120,9 @@ enum Command {
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
         #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
+        /// Each seed runs schedules, the trash, expiry and the backup queue, with wrong clocks and changes of leader
+        #[arg(long, conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
+        schedules: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -247,6 +250,7 @@ fn main() -> ExitCode {
             qos,
             upgrade,
             size,
+            schedules,
             planted,
             json,
             trace,
@@ -270,6 +274,7 @@ fn main() -> ExitCode {
                 qos,
                 upgrade,
                 size,
+                schedules,
             };
             if trace {
                 return trace_one(seed, given);
@@ -397,6 +402,7 @@ fn replay(seed: u64, given: Given) -> String {
         Mixing::Sometimes => "",
         Mixing::Always => " --upgrade",
     };
+    let schedules = if given.schedules { " --schedules" } else { "" };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
@@ -404,7 +410,7 @@ fn replay(seed: u64, given: Given) -> String {
         .unwrap_or_default();
     format!(
         "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {hostile}{devices}{upgrade} --trace"
+         {schedules}{hostile}{devices}{upgrade} --trace"
     )
 }
 

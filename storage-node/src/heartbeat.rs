@@ -17,6 +17,7 @@ use cairn_proto::level::FEATURE_LEVEL;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Holder;
 use cairn_proto::planted::Planted;
+use cairn_proto::volume_report::VolumeReport;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -349,26 +350,15 @@ impl Reporter {
         let Ok(Some(volumes)) = timeout(INTERVAL, thread.stored_volumes(incarnation)).await else {
             return Ok(());
         };
-        let describe = |held: &HeldReplica| {
-            let at = volumes.binary_search_by_key(&held.group.volume, |found| found.volume);
-            let found = at.ok().map(|at| &volumes[at]);
-            let kept = found.and_then(|found| found.table.as_ref());
-            internal::HeldGroup {
-                volume_id: held.group.volume.0,
-                index: u32::from(held.group.index.0),
-                epoch: held.epoch.0,
-                sealed: found.map_or(0, |found| found.sealed.get()),
-                table_revision: kept.map_or(0, |kept| kept.table.revision().0),
-                table_generation: kept.map_or(0, |kept| kept.stamp.generation.get()),
-            }
-        };
         // If the replicas have changed since this digest was computed, the next heartbeat has a different digest, and
         // the metadata service requests the inventory again.
         let digest = status.inventory_digest;
         let pages = replicas.len().div_ceil(INVENTORY_PAGE).max(1);
         for page in 0..pages {
             let end = replicas.len().min((page + 1) * INVENTORY_PAGE);
-            let held = replicas[page * INVENTORY_PAGE..end].iter().map(describe);
+            let held = replicas[page * INVENTORY_PAGE..end]
+                .iter()
+                .map(|held| held.to_message(&volumes));
             let mut request = internal::ReportInventoryRequest {
                 node_id,
                 run_id: self.run.to_vec(),
@@ -384,7 +374,7 @@ impl Reporter {
                 request.proof = volumes.iter().find(|found| found.volume.0 == wanted).map(Into::into);
                 response = self.meta.report_inventory(request).await?;
             }
-            let drop: Vec<HeldReplica> = response.drop.iter().filter_map(held_of).collect();
+            let drop: Vec<HeldReplica> = response.drop.iter().filter_map(HeldReplica::from_message).collect();
             if !drop.is_empty() {
                 tracing::info!(path = %device.path.display(), replicas = drop.len(), "dropping what nobody needs");
                 thread.drop_replicas(incarnation, drop);
@@ -540,13 +530,31 @@ fn bytes(blocks: u64) -> u64 {
     blocks * BLOCK_BYTES as u64
 }
 
-fn held_of(held: &internal::HeldGroup) -> Option<HeldReplica> {
-    let group = GroupId {
-        volume: VolumeId(held.volume_id),
-        index: GroupIndex(u8::try_from(held.index).ok()?),
-    };
-    let epoch = Epoch(held.epoch);
-    Some(HeldReplica { group, epoch })
+impl HeldReplica {
+    /// Converts the replica to its entry in an inventory. `volumes` has the device's records of its volumes, sorted by id.
+    pub fn to_message(&self, volumes: &[VolumeReport]) -> internal::HeldGroup {
+        let at = volumes.binary_search_by_key(&self.group.volume, |record| record.volume);
+        let record = at.ok().map(|at| &volumes[at]);
+        let table = record.and_then(|record| record.table.as_ref());
+        internal::HeldGroup {
+            volume_id: self.group.volume.0,
+            index: u32::from(self.group.index.0),
+            epoch: self.epoch.0,
+            sealed: record.map_or(0, |record| record.sealed.get()),
+            table_revision: table.map_or(0, |it| it.table.revision().0),
+            table_generation: table.map_or(0, |it| it.stamp.generation.get()),
+        }
+    }
+
+    /// Converts an entry of the leader's list of replicas to drop. `None` if its group index is out of range.
+    pub fn from_message(held: &internal::HeldGroup) -> Option<HeldReplica> {
+        let group = GroupId {
+            volume: VolumeId(held.volume_id),
+            index: GroupIndex(u8::try_from(held.index).ok()?),
+        };
+        let epoch = Epoch(held.epoch);
+        Some(HeldReplica { group, epoch })
+    }
 }
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        // A group must stay degraded to the end.
+        Planted::DegradedNotReported => options.loss && options.nodes == 3,
         // A new group must have other members than the old ones.
         Planted::NewGroupUnannounced => {
             options.nodes >= 5 && options.has_faults() && !options.loss && !options.lonely && !options.rot
@@ -166,6 +168,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         Planted::LimitIgnored | Planted::FloorIgnored | Planted::WeightIgnored => Options::saturated(seed),
+        Planted::ExpiryByOwnClock | Planted::MoverLeaseKept | Planted::WrongClockRemembered => {
+            Options::with_schedules(seed)
+        }
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

@@ -10,6 +10,13 @@ use cairn_proto::time::Time;
 pub struct Clock {
     origin_nanos: u64,
     drift_ppm: i64,
+    /// Difference between the wall clock and the true time, in milliseconds.
+    wall_error_ms: i64,
+}
+
+/// Returns the true Unix time in milliseconds at the simulator's virtual time `world`.
+pub fn true_unix_ms(world: Time) -> u64 {
+    1_700_000_000_000 + world.as_nanos() / 1_000_000
 }
 
 impl Clock {
@@ -19,7 +26,18 @@ impl Clock {
         Clock {
             origin_nanos,
             drift_ppm,
+            wall_error_ms: 0,
         }
+    }
+
+    /// Makes the wall clock differ from the true time by `error_ms`. The monotonic clock is not affected.
+    pub fn set_wall_error_ms(&mut self, error_ms: i64) {
+        self.wall_error_ms = error_ms;
+    }
+
+    /// Returns the reading of the wall clock at the virtual time `world`, as Unix time in milliseconds.
+    pub fn unix_ms(&self, world: Time) -> u64 {
+        true_unix_ms(world).saturating_add_signed(self.wall_error_ms)
     }
 
     /// From now on it shows so much more.

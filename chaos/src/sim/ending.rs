@@ -325,7 +325,7 @@ impl World {
 
     pub(super) fn has_leader(&self) -> bool {
         let mut slots = self.slots.range(..Process::OldMeta(0));
-        slots.any(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.leads()))
+        slots.any(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.is_leader()))
     }
 
     pub(super) fn meta_states(&self) -> impl Iterator<Item = (u64, &cairn_meta::state::State)> + '_ {

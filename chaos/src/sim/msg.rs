@@ -1,29 +1,33 @@
 //! Simulated messages outside the data plane: Raft messages between metadata servers, and control plane requests and
-//! responses, expressed in the state machine's own types. The gRPC service that translates calls into these is not
-//! simulated.
+//! responses. Heartbeats and reports are the messages of the real API. Commands and lookups use the state machine's own
+//! types, because the gRPC handlers that translate and sign them are not simulated.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use cairn_api::Code;
-use cairn_client::core::api::{Advice, AttachmentReport, ChainEnd};
-use cairn_client::repair_worker::Task;
-use cairn_meta::state::command::{Command, DeviceReport};
+use cairn_api::internal;
+use cairn_client::core::api::ChainEnd;
+use cairn_meta::leader::MemberInfo;
+use cairn_meta::state::command::Command;
+use cairn_meta::state::command::RegisterNode;
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, GroupId, Layer, NodeId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Layer, NodeId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
-use cairn_proto::marks::Mark;
 use cairn_proto::message::Holder;
 use cairn_proto::tasks;
-use cairn_storage_node::host::HeldReplica;
 
 /// A control plane or Raft message between simulated processes.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "few messages are under way")]
 pub enum Msg {
-    /// Raft, as bytes.
-    Raft(Bytes),
+    /// A Raft message, with what its sender says about itself and the sender's wall clock.
+    Raft {
+        bytes: Bytes,
+        sender: Rc<MemberInfo>,
+        unix_ms: u64,
+    },
     /// Another message, with the highest incarnation that its sender knows.
     WithCard(Rc<IncarnationCard>, Box<Msg>),
     /// The leader's task for one run of a client.
@@ -57,37 +61,29 @@ pub enum Request {
     Sources(VolumeId, Option<Layer>),
     /// Every volume there is, by name.
     Volumes,
-    /// A node says how it is.
+    /// Register a node. Also has the highest volume id for which its device has a signed configuration.
+    Register(RegisterNode, Option<VolumeId>),
     Heartbeat(Box<Heartbeat>),
-    /// Which of these replicas of a device are not needed?
-    Inventory(DeviceId, Vec<HeldReplica>),
-    /// How volumes are, by who holds them: by a repair worker of this node.
-    Report(Option<NodeId>, Vec<AttachmentReport>),
-    /// The digest of the healthy volumes of a client.
-    Digest(cairn_proto::ids::ClientId, u64),
-    /// What is the node of this name to repair?
+    /// The replicas that a device holds.
+    Inventory(Box<internal::ReportInventoryRequest>),
+    /// The space that a device's replicas use.
+    Usage(internal::ReportUsageRequest),
+    /// A holder's reports about its volumes, or their digest.
+    Attachments(internal::ReportAttachmentsRequest),
+    /// Fetch the repair tasks of the node with this name.
     RepairTasks(String),
+    /// A mover's report, which also polls for jobs.
+    MoverReport(internal::AttendRequest),
+    /// The result of a backup job.
+    FinishJob(Box<internal::FinishJobRequest>),
 }
 
 /// A node's periodic status report to the metadata leader.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    /// As it was registered.
-    pub node: NodeId,
-    /// The run of its process.
-    pub run: [u8; 16],
-    /// How its device is.
-    pub device: DeviceReport,
-    /// In a seed about space: the bytes of each of its replicas.
-    pub usage: Option<Vec<(GroupId, u64)>>,
-    /// What it says of attachments with living connections.
-    pub changes: cairn_api::internal::HeldChanges,
-    /// All of them. Only the checker reads this.
+    pub request: internal::HeartbeatRequest,
+    /// All attachments that are connected to the node, of which the request has only the changes. For the checker.
     pub held: Vec<Holder>,
-    /// Volumes with damage.
-    pub damaged: Vec<VolumeId>,
-    /// Answers to the leader's last questions.
-    pub marks: Vec<Mark>,
 }
 
 /// A response from a simulated metadata server.
@@ -113,22 +109,19 @@ pub enum Answer {
     },
     /// All volumes.
     Volumes(Vec<(VolumeId, Volume)>),
-    /// A heartbeat or a digest was heard, and the leader has this digest.
-    Heard(u64),
-    /// The same, and a recovery wants to know what the device holds.
-    SendFound(u64),
-    /// The same, with questions for a heartbeat in so many milliseconds.
-    SendMarks(u64, Vec<Mark>, u32),
+    Heartbeat(Box<internal::HeartbeatResponse>),
+    Inventory(internal::ReportInventoryResponse),
+    Attachments(internal::ReportAttachmentsResponse),
+    /// A report that needs no response has been recorded.
+    Recorded,
+    /// The node's id, if it is known, and the volumes that it should repair.
+    RepairTasks(Option<NodeId>, Vec<internal::RepairTask>),
+    /// All jobs that the mover should be working on.
+    Jobs(Vec<internal::MoverJob>),
     /// A recovery has replaced this server.
     Superseded,
-    /// The caller is to ask again after a while.
+    /// The caller should retry after a pause.
     Later,
-    /// Those of the replicas that are to be dropped.
-    Unneeded(Vec<HeldReplica>),
-    /// What holders should know.
-    Advice(Vec<Advice>),
-    /// The node, if it is known, and the volumes that it is to repair.
-    RepairTasks(Option<NodeId>, Vec<Task>),
     /// The state machine refused.
     Refused(Refusal),
     /// Nothing was done here: perhaps this one leads.
@@ -160,8 +153,11 @@ impl Request {
             Request::Volumes => "Volumes",
             Request::Heartbeat(_) => "Heartbeat",
             Request::Inventory(..) => "Inventory",
-            Request::Digest(..) => "Digest",
-            Request::Report(..) => "Report",
+            Request::Register(..) => "Register",
+            Request::Usage(_) => "Usage",
+            Request::Attachments(_) => "Attachments",
+            Request::MoverReport(_) => "MoverReport",
+            Request::FinishJob(_) => "FinishJob",
             Request::RepairTasks(_) => "RepairTasks",
         }
     }
@@ -183,13 +179,13 @@ impl Answer {
             Answer::Volume(_) => "Volume",
             Answer::Volumes(_) => "Volumes",
             Answer::Sources { .. } => "Sources",
-            Answer::Heard(_) => "Heard",
-            Answer::SendFound(_) => "SendFound",
-            Answer::SendMarks(..) => "SendMarks",
+            Answer::Heartbeat(_) => "Heartbeat",
+            Answer::Recorded => "Recorded",
+            Answer::Jobs(_) => "Jobs",
             Answer::Superseded => "Superseded",
             Answer::Later => "Later",
-            Answer::Unneeded(_) => "Unneeded",
-            Answer::Advice(_) => "Advice",
+            Answer::Inventory(_) => "Inventory",
+            Answer::Attachments(_) => "Attachments",
             Answer::RepairTasks(..) => "RepairTasks",
             Answer::Refused(_) => "Refused",
             Answer::NotLeader(_) => "NotLeader",

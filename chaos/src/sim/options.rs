@@ -221,6 +221,8 @@ pub struct Options {
     pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
+    /// Whether the seed is about schedules, the trash and expiry.
+    pub schedules: bool,
     /// Volumes have limits, floors and weights.
     pub qos: Option<QosLoad>,
     /// In a seed about space: the sizes that nodes report.
@@ -314,6 +316,7 @@ impl Options {
             hostile: false,
             plot: None,
             size: false,
+            schedules: false,
             qos: None,
             sizes: None,
             snapshots: false,
@@ -797,6 +800,9 @@ impl fmt::Display for Options {
         }
         if let Some(load) = self.qos {
             writeln!(f, "  with limits: {load:?}")?;
+        }
+        if self.schedules {
+            writeln!(f, "  about schedules")?;
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;

@@ -16,7 +16,9 @@ pub enum Process {
     /// What repairs volumes on a node. In production it is part of the node's process; here it ends with that, and can
     /// be at fault alone, too.
     RepairWorker(u8),
-    /// Who sets the cluster up; never at fault.
+    /// A process that executes backup jobs. Only seeds about schedules have any.
+    Mover(u8),
+    /// The operator, who sets the cluster up and is never at fault.
     Operator,
 }
 
@@ -28,6 +30,7 @@ impl Process {
             Process::Node(i) => 0x100 | u64::from(i),
             Process::Client(i) => 0x200 | u64::from(i),
             Process::OldMeta(i) => 0x500 | u64::from(i),
+            Process::Mover(i) => 0x600 | u64::from(i),
             Process::Operator => 0x300,
             Process::RepairWorker(i) => 0x400 | u64::from(i),
         }
@@ -42,6 +45,7 @@ impl fmt::Display for Process {
             Process::Node(i) => write!(f, "node-{i}"),
             Process::Client(i) => write!(f, "client-{i}"),
             Process::RepairWorker(i) => write!(f, "repair-worker-{i}"),
+            Process::Mover(i) => write!(f, "mover-{i}"),
             Process::Operator => f.write_str("operator"),
         }
     }

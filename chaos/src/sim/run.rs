@@ -154,6 +154,8 @@ pub struct Given {
     pub upgrade: super::upgrade::Mixing,
     /// Whether the seed is about size. Nothing else is given then.
     pub size: bool,
+    /// Whether the seed is about schedules, the trash and expiry. Nothing else is given then.
+    pub schedules: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -176,6 +178,9 @@ pub fn run_seed_with(seed: u64, mut given: Given, keep: Keep) -> (Report, Trace)
     };
     if given.size || (given == Given::default() && options.draws_size()) {
         return run(Options::at_size(seed), keep);
+    }
+    if given.schedules || (given == Given::default() && options.draws_schedules()) {
+        return run(Options::with_schedules(seed), keep);
     }
     options.qos = options
         .draws_qos(given.qos)
@@ -265,6 +270,7 @@ impl World {
         self.complete()?;
         let restores = self.restores();
         self.read_everything()?;
+        self.finish_schedules()?;
         self.free_devices()?;
         self.finish_orders(restores)?;
         self.end_sessions()?;
@@ -273,6 +279,7 @@ impl World {
         self.regain_replicas()?;
         self.come_to_rest()?;
         self.end_snapshots()?;
+        self.check_health()?;
         self.count_operations();
         self.check_survivors()?;
         self.check_bounds()?;
@@ -366,6 +373,9 @@ impl World {
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();
+        if self.options.schedules {
+            self.begin_schedules();
+        }
         if self.options.upgrade {
             self.begin_upgrade();
         }

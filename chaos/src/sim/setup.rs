@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::limits::ReadAheadLimits;
-use cairn_meta::leader::heal::HealSettings;
+
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
 use cairn_meta::state::model::{Member, Spread};
@@ -31,6 +31,7 @@ use super::actors::Actor;
 use super::actors::client::{ClientActor, ClientSetup};
 use super::actors::lies::Lies;
 use super::actors::meta::{MetaActor, MetaSetup};
+use super::actors::mover::MoverActor;
 use super::actors::node::{NodeActor, NodeSetup, StoreChoice};
 use super::actors::operator::OperatorActor;
 use super::actors::repair_worker::RepairWorkerActor;
@@ -57,7 +58,9 @@ pub(super) struct Setup {
     greedy: Option<u8>,
     meta_snapshots: (u64, u64),
     meta_flush: Duration,
-    heal: HealSettings,
+    rebuild_after: Duration,
+    /// Duration of the phase with faults.
+    faulty: Duration,
     /// Where nodes stand: in so many racks; none if zero.
     racks: u8,
     sizes: Option<Sizes>,
@@ -99,9 +102,8 @@ impl Setup {
             greedy: (options.qos == Some(QosLoad::Saturated)).then_some(GREEDY),
             meta_snapshots: *rng.pick(&[(8, 2), (30, 10), (4096, 1024)]),
             meta_flush: Duration::from_micros(*rng.pick(&[0, 300, 4000])),
-            heal: HealSettings {
-                rebuild_after: options.rebuild_after,
-            },
+            rebuild_after: options.rebuild_after,
+            faulty: options.faulty,
             racks: options.racks,
             sizes: options.sizes,
             devices: (0..options.nodes).map(|i| first_device(options.seed, i)).collect(),
@@ -267,7 +269,7 @@ impl Setup {
                 snapshots: self.meta_snapshots,
                 flush: self.meta_flush,
                 lies: self.hostile.map(|seed| Lies::new(seed, index, run)),
-                heal: self.heal,
+                rebuild_after: self.rebuild_after,
                 sizes: self.sizes,
                 log: self.logs.remove(&process).expect("its earlier run gave the log back"),
                 rng: Rng::stream(self.seed, &format!("meta-{index}-{run}")),
@@ -306,6 +308,13 @@ impl Setup {
                 let client = self.client(0x80 | index, run);
                 Actor::RepairWorker(Box::new(RepairWorkerActor::new(&client, index)))
             }
+            Process::Mover(index) => Actor::Mover(Box::new(MoverActor::new(
+                self.seed,
+                index,
+                run,
+                self.metas,
+                Time::ZERO + self.faulty,
+            ))),
             Process::Operator => {
                 let spread = if self.racks > 0 { Spread::Rack } else { Spread::Host };
                 Actor::Operator(Box::new(OperatorActor::new(self.metas, spread)))

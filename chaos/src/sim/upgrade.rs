@@ -7,10 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_meta::state::State;
+use cairn_meta::state::command::{Command, RaiseFeatureLevel};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::message::{Envelope, Message};
 use cairn_testkit::rng::Rng;
 
+use super::actors::Input;
+use super::actors::operator::Wish;
 use super::actors::{Actor, Ctx, Output};
 use super::faulting::Strike;
 use super::options::Options;
@@ -24,6 +27,9 @@ const MIXED_PERMILLE: u32 = 300;
 const AHEAD_PERMILLE: u32 = 300;
 /// How long a restart takes.
 const RESTART: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
+
+/// Pause between two attempts to finish the upgrade, once all programs are installed.
+const FINISH_PAUSE: Duration = Duration::from_millis(500);
 
 /// Which seeds mix levels.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, clap::ValueEnum)]
@@ -49,8 +55,8 @@ pub struct Levels {
     pub is_mixed: bool,
     /// The highest level that a metadata server has applied.
     pub cluster: Level,
-    /// Whether leaders try to finish the upgrade, ready or not.
-    pub may_finish: bool,
+    /// Whether the operator tries to finish the upgrade, ready or not.
+    may_finish: bool,
     /// What a process runs from its next start on.
     installed: BTreeMap<Process, Level>,
     running: BTreeMap<Process, Level>,
@@ -164,8 +170,17 @@ impl World {
 
     /// The operator's next step.
     pub(super) fn install_next(&mut self) -> Result<(), Broken> {
+        if self.levels.cluster >= FEATURE_LEVEL {
+            return Ok(());
+        }
+        if self.levels.may_finish {
+            // The state machine must refuse this until every process has the new level.
+            let finish = Command::from(RaiseFeatureLevel { level: FEATURE_LEVEL });
+            self.deliver(Process::Operator, Input::Operator(Wish::Try(finish.into())))?;
+        }
         let levels = &mut self.levels;
-        let Some((process, level)) = levels.plan.pop().filter(|_| levels.cluster < FEATURE_LEVEL) else {
+        let Some((process, level)) = levels.plan.pop() else {
+            self.later(FINISH_PAUSE, Strike::Upgrade);
             return Ok(());
         };
         levels.installed.insert(process, level);

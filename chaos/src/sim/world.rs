@@ -67,6 +67,8 @@ pub(super) enum Event {
     Nemesis(super::faulting::Strike),
     /// Users do something with snapshots.
     Users(super::snapshots::Turn),
+    /// The next turn of a seed about schedules.
+    Schedules,
 }
 
 /// The simulator's state for one process: its actor if it is running, its clock, timer and freeze state.
@@ -167,6 +169,7 @@ pub struct World {
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
     pub(super) users: super::snapshots::Users,
+    pub(super) schedules: super::schedules::Schedules,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
     pub(super) probes: u64,
@@ -206,6 +209,7 @@ impl World {
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
             users: super::snapshots::Users::new(&options),
+            schedules: super::schedules::Schedules::new(&options),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
             probes: 0,
@@ -237,7 +241,15 @@ impl World {
         let nodes = (0..self.options.nodes).map(Process::Node);
         let clients = (0..self.options.clients).map(Process::Client);
         let repair_workers = (0..self.options.nodes).map(Process::RepairWorker);
-        metas.chain(nodes).chain(clients).chain(repair_workers).collect()
+        let movers = (0..super::schedules::MOVERS)
+            .filter(|_| self.options.schedules)
+            .map(Process::Mover);
+        metas
+            .chain(nodes)
+            .chain(clients)
+            .chain(repair_workers)
+            .chain(movers)
+            .collect()
     }
 
     /// Lets the next thing happen. `Ok(false)` when nothing is to come.
@@ -269,6 +281,7 @@ impl World {
             }
             Event::Nemesis(strike) => self.strike(strike)?,
             Event::Users(turn) => self.users_turn(turn)?,
+            Event::Schedules => self.schedules_turn()?,
         }
         for process in std::mem::take(&mut self.exits) {
             self.kill(process, false);
@@ -352,6 +365,7 @@ impl World {
         let mut ctx = Ctx {
             world,
             now: slot.clock.local(world),
+            unix_ms: slot.clock.unix_ms(world),
             me: process,
             following: &mut slot.following,
             levels: &self.levels,
@@ -376,6 +390,9 @@ impl World {
         }
         if self.options.snapshots {
             self.watch_snapshots(process)?;
+        }
+        if self.options.schedules {
+            self.watch_schedules(process)?;
         }
         if self.options.devices && matches!(process, Process::Meta(_)) {
             self.watch_guests()?;
@@ -497,6 +514,7 @@ impl World {
             }
             Output::HoldsBack(id, number) => self.hold_begins(process, id, number),
             Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
+            Output::OrderEnded(_, result) if self.options.schedules => self.note(format_args!("order: {result:?}")),
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,
             Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {
                 self.reader_replied(volume, op, result)?
@@ -702,7 +720,7 @@ impl World {
             Process::Node(node) => self.disks[usize::from(node)].process_killed(),
             Process::Client(client) => self.client_died(client),
             Process::Meta(_) | Process::OldMeta(_) => self.setup.meta_stopped(process, actor, &mut self.rng),
-            Process::Operator | Process::RepairWorker(_) => {}
+            Process::Operator | Process::RepairWorker(_) | Process::Mover(_) => {}
         }
         self.collect_network();
         if let Process::Node(node) = process {
@@ -735,7 +753,7 @@ impl World {
 /// A message as the trace has it: a digest, and words.
 fn summary(message: &Msg) -> (u64, String) {
     match message {
-        Msg::Raft(bytes) => (crc32fast::hash(bytes).into(), format!("Raft of {} bytes", bytes.len())),
+        Msg::Raft { bytes, .. } => (crc32fast::hash(bytes).into(), format!("Raft of {} bytes", bytes.len())),
         Msg::Call { id, request } => (mix(*id), format!("call {}", request.name())),
         Msg::Answer { id, answer } => (mix(mix(*id)), format!("answer {}", answer.name())),
         Msg::Task(_, task) => (task.volume.0, "a task".to_string()),

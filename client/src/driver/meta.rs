@@ -359,7 +359,7 @@ async fn run_job(client: MetaClient, identity: &Identity, job: Job) -> Command {
         }
         Job::Report(reports) => {
             let response = report(&client, identity, &reports, None).await;
-            Command::Advice(response.advice.iter().map(advice).collect())
+            Command::Advice(response.advice.iter().map(Advice::from).collect())
         }
         Job::Digest(sum) => Command::Digest(report(&client, identity, &[], Some(sum)).await.digest),
         Job::Waits(waits) => waits::report(&client, &waits).await,
@@ -398,7 +398,7 @@ async fn report(
 ) -> internal::ReportAttachmentsResponse {
     let reports = reports
         .iter()
-        .map(|report| wire_report(identity.node_id, report))
+        .map(|report| report.to_message(identity.node_id))
         .collect();
     let response = client
         .report_attachments(internal::ReportAttachmentsRequest {
@@ -424,35 +424,41 @@ async fn report(
     }
 }
 
-fn advice(advice: &internal::AttachmentAdvice) -> Advice {
-    Advice {
-        id: VolumeId(advice.volume_id),
-        should_release: advice.give_way,
-        generation: Generation::new(advice.generation).unwrap_or_default(),
-        should_refresh: !advice.look.is_empty(),
-        recovering: advice.recovering,
-        revision: Revision(advice.revision),
+impl From<&internal::AttachmentAdvice> for Advice {
+    fn from(advice: &internal::AttachmentAdvice) -> Advice {
+        Advice {
+            id: VolumeId(advice.volume_id),
+            should_release: advice.give_way,
+            generation: Generation::new(advice.generation).unwrap_or_default(),
+            should_refresh: !advice.look.is_empty(),
+            recovering: advice.recovering,
+            revision: Revision(advice.revision),
+        }
     }
 }
 
-fn wire_report(node_id: u64, report: &AttachmentReport) -> internal::AttachmentReport {
-    let sum = |count: fn(&GroupStatus) -> u64| report.groups.iter().map(count).sum();
-    internal::AttachmentReport {
-        volume_id: report.id.0,
-        generation: report.generation.get(),
-        repair_worker: report.is_repair_worker,
-        groups: report
-            .groups
-            .iter()
-            .zip(&report.compared_percents)
-            .map(wire_group)
-            .collect(),
-        flattened_bytes: report.flattened_bytes,
-        mark: report.mark,
-        revision: report.revision.0,
-        damaged_blocks: sum(|group| group.damage_found),
-        repaired_blocks: sum(|group| group.damage_repaired),
-        node_id: if report.is_repair_worker { node_id } else { 0 },
+impl AttachmentReport {
+    /// Converts the report to its message in the metadata API. `node_id` is the node on which the client runs, and is
+    /// used only if it is a repair worker.
+    pub fn to_message(&self, node_id: u64) -> internal::AttachmentReport {
+        let sum = |count: fn(&GroupStatus) -> u64| self.groups.iter().map(count).sum();
+        internal::AttachmentReport {
+            volume_id: self.id.0,
+            generation: self.generation.get(),
+            repair_worker: self.is_repair_worker,
+            groups: self
+                .groups
+                .iter()
+                .zip(&self.compared_percents)
+                .map(wire_group)
+                .collect(),
+            flattened_bytes: self.flattened_bytes,
+            mark: self.mark,
+            revision: self.revision.0,
+            damaged_blocks: sum(|group| group.damage_found),
+            repaired_blocks: sum(|group| group.damage_repaired),
+            node_id: if self.is_repair_worker { node_id } else { 0 },
+        }
     }
 }
 

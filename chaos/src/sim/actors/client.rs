@@ -4,10 +4,11 @@
 mod guests;
 mod snapshots;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cairn_api::Code;
+use cairn_api::internal::{ReportAttachmentsRequest, ReportDigest};
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
     Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, DeviceEntry, DiskKind, Event, Grant,
@@ -100,8 +101,8 @@ pub struct ClientActor {
     /// What has begun or ended a hold during this event.
     hold_news: Vec<Output>,
     opening: BTreeMap<u64, (VolumeHandle, VolumeId, bool)>,
-    /// Reports that meta has not answered.
-    reporting: BTreeSet<u64>,
+    /// The calls with reports that are in flight, and whether each is a digest.
+    reporting: BTreeMap<u64, bool>,
     guests: guests::Guests,
     /// Who has sent the last task.
     leader: Process,
@@ -125,7 +126,7 @@ impl ClientActor {
             wanted: BTreeMap::new(),
             hold_news: Vec::new(),
             opening: BTreeMap::new(),
-            reporting: BTreeSet::new(),
+            reporting: BTreeMap::new(),
             guests: guests::Guests::default(),
             leader: Process::Meta(0),
             node: None,
@@ -289,12 +290,30 @@ impl ClientActor {
                 // Only people hear of them.
                 Action::Waits(_) => {}
                 Action::Digest(sum) => {
-                    let call = self.call(ctx, Request::Digest(self.client, sum));
-                    self.reporting.insert(call);
+                    let digest = Some(ReportDigest {
+                        client_id: self.client.0.to_vec(),
+                        sum,
+                    });
+                    let call = self.call(
+                        ctx,
+                        Request::Attachments(ReportAttachmentsRequest {
+                            digest,
+                            ..Default::default()
+                        }),
+                    );
+                    self.reporting.insert(call, true);
                 }
                 Action::Report(reports) => {
-                    let call = self.call(ctx, Request::Report(self.node, reports));
-                    self.reporting.insert(call);
+                    let node_id = self.node.map_or(0, |node| node.0);
+                    let reports = reports.iter().map(|report| report.to_message(node_id)).collect();
+                    let call = self.call(
+                        ctx,
+                        Request::Attachments(ReportAttachmentsRequest {
+                            reports,
+                            ..Default::default()
+                        }),
+                    );
+                    self.reporting.insert(call, false);
                 }
                 Action::Incarnation(card) => {
                     ctx.following.hear_of(&card);
@@ -469,10 +488,14 @@ impl ClientActor {
         if let Some(id) = self.guests.claims.remove(&call) {
             return self.ruled(ctx, id, answer);
         }
-        if self.reporting.remove(&call) {
+        if let Some(is_digest) = self.reporting.remove(&call) {
             match answer {
-                Some(Answer::Advice(advice)) => self.core.handle(ctx.now, Event::Advice(advice)),
-                Some(Answer::Heard(sum)) => self.core.handle(ctx.now, Event::Digest(sum)),
+                Some(Answer::Attachments(response)) if is_digest => {
+                    self.core.handle(ctx.now, Event::Digest(response.digest))
+                }
+                Some(Answer::Attachments(response)) => self
+                    .core
+                    .handle(ctx.now, Event::Advice(response.advice.iter().map(Into::into).collect())),
                 _ => {}
             }
             return;

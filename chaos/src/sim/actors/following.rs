@@ -66,7 +66,7 @@ impl Ctx<'_> {
             Process::Meta(index) if self.following.is_misled => Process::OldMeta(index),
             other => other,
         };
-        let may_double = matches!(message, Msg::Raft(_));
+        let may_double = matches!(message, Msg::Raft { .. });
         let message = match &self.following.card {
             Some(card) => Msg::WithCard(card.clone(), message.into()),
             None => message,

@@ -7,17 +7,20 @@
 
 use std::collections::BTreeMap;
 
-use cairn_client::core::api::AttachmentReport;
-use cairn_meta::leader::heal::Observations;
+use cairn_api::internal::{self, FoundVolume, HeartbeatRequest, HeldGroup, ReportInventoryRequest};
+use cairn_meta::convert;
+use cairn_meta::leader::{Context, Leader};
+use cairn_meta::state::access::Access;
+use cairn_meta::state::command::Command;
 use cairn_meta::state::command::{ConfigureGroups, ConfirmSnapshots, GroupChange, VolumeRef};
 use cairn_meta::state::model::State;
-use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, Version};
+use cairn_proto::ids::NodeId;
+use cairn_proto::ids::{DeviceId, Generation, GroupId, Version};
 use cairn_proto::marks::Mark;
-use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::{Ctx, Output};
-use crate::sim::msg::{Heartbeat, Request};
+use crate::sim::msg::Request;
 use crate::sim::process::Process;
 
 /// So many calls to one run of a server are false. Then the cluster must come to rest.
@@ -52,59 +55,69 @@ impl Lies {
         }
     }
 
-    /// A call reaches the leader.
-    pub(super) fn tell(
+    /// Sees each request that reaches the leader, and falsifies some of those from the liars.
+    pub(super) fn intercept(
         &mut self,
         ctx: &mut Ctx<'_>,
-        state: &State,
-        view: &mut Observations,
+        leader: &mut Leader,
+        cx: &Context<'_>,
+        access: &Access,
         from: Process,
         request: &mut Request,
     ) {
-        self.admit_all(ctx, state, view);
-        let is_liar = from == self.node || matches!(request, Request::Report(..));
-        if is_liar && self.left > 0 && self.rng.permille(400) && self.falsify(state, view, ctx.now, request) {
+        self.admit_all(ctx, leader, cx, access);
+        let is_liar = from == self.node || matches!(request, Request::Attachments(_));
+        if is_liar && self.left > 0 && self.rng.permille(400) && self.falsify(leader, cx, access, request) {
             self.left -= 1;
-            ctx.note(format_args!("hears a lie of {from}: {request:?}"));
+            ctx.note(format_args!("receives a lie from {from}: {request:?}"));
             ctx.out.push(Output::Attacked(None));
         }
         if let Request::Heartbeat(heartbeat) = request {
-            self.note(state, heartbeat);
+            self.record(cx.state, &heartbeat.request);
         }
     }
 
-    fn falsify(&mut self, state: &State, view: &mut Observations, now: Time, request: &mut Request) -> bool {
+    fn falsify(&mut self, leader: &mut Leader, cx: &Context<'_>, access: &Access, request: &mut Request) -> bool {
         let rng = &mut self.rng;
         match request {
-            Request::Heartbeat(heartbeat) => false_heartbeat(rng, state, heartbeat),
-            Request::Report(_, reports) => reports.iter_mut().for_each(|report| false_report(rng, report)),
-            // It claims each group, and ignores the answer.
-            Request::Inventory(device, _) => {
-                for group in state.groups().keys() {
-                    view.is_unneeded(
-                        state,
-                        *group,
-                        device,
-                        Epoch(*rng.pick(&[0, 1, 1_000_000, u64::MAX])),
-                        now,
-                    );
-                }
+            Request::Heartbeat(heartbeat) => false_heartbeat(rng, cx.state, &mut heartbeat.request),
+            Request::Attachments(request) if !request.reports.is_empty() => {
+                request.reports.iter_mut().for_each(|report| false_report(rng, report));
+            }
+            // The node claims a replica of each group, with a proof that shows nothing, and ignores the response.
+            Request::Inventory(honest) => {
+                let claim = |group: &GroupId| HeldGroup {
+                    volume_id: group.volume.0,
+                    index: group.index.0.into(),
+                    epoch: *rng.pick(&[0, 1, 1_000_000, u64::MAX]),
+                    ..HeldGroup::default()
+                };
+                let page = ReportInventoryRequest {
+                    groups: cx.state.groups().keys().map(claim).collect(),
+                    last: false,
+                    ..honest.as_ref().clone()
+                };
+                let proof = convert::found_volume(&FoundVolume {
+                    volume_id: 1,
+                    ..Default::default()
+                })
+                .expect("an empty record is valid");
+                drop(leader.handle_inventory(cx, access, &page, Some(&proof)));
             }
             _ => return false,
         }
         true
     }
 
-    fn note(&mut self, state: &State, heartbeat: &Heartbeat) {
-        let device = heartbeat.device.id;
-        for mark in &heartbeat.marks {
+    fn record(&mut self, state: &State, heartbeat: &HeartbeatRequest) {
+        for (device, mark) in heartbeat.marks.iter().filter_map(internal::Mark::to_mark) {
             let said = self.said.entry((mark.group, device)).or_default();
             said.highest = said.highest.max(mark.frozen);
             // The leader ignores an earlier run of a node, and keeps the answer that it has.
             let is_heard = state
                 .nodes()
-                .get(&heartbeat.node)
-                .is_some_and(|it| it.run == heartbeat.run);
+                .get(&NodeId(heartbeat.node_id))
+                .is_some_and(|it| it.run[..] == heartbeat.run_id);
             if mark.range.is_none() && is_heard {
                 said.last = mark.frozen;
             }
@@ -129,7 +142,8 @@ impl Lies {
     }
 
     /// Rule T3: no joiner passes that lacks a snapshot which all members have.
-    fn admit_all(&mut self, ctx: &mut Ctx<'_>, state: &State, view: &mut Observations) {
+    fn admit_all(&mut self, ctx: &mut Ctx<'_>, leader: &mut Leader, cx: &Context<'_>, access: &Access) {
+        let state = cx.state;
         self.lower_owed(state);
         for (id, group) in state.groups().iter().filter(|(_, group)| !group.joining.is_empty()) {
             let volume = &state.volumes()[&id.volume];
@@ -143,12 +157,14 @@ impl Lies {
                 joining: Vec::new(),
                 cause: String::new(),
             };
-            let mut command = ConfigureGroups {
+            let mut command = Command::from(ConfigureGroups {
                 volume: VolumeRef::Id(id.volume),
                 generation: volume.generation,
                 changes: vec![change],
-            };
-            if view.defer_admissions(state, &mut command, ctx.now).is_err() || !command.changes[0].joining.is_empty() {
+            });
+            let is_admitted = leader.prepare_command(cx, access, &mut command).is_ok()
+                && matches!(&command, Command::ConfigureGroups(it) if it.changes[0].joining.is_empty());
+            if !is_admitted {
                 continue;
             }
             for joiner in &group.joining {
@@ -182,27 +198,38 @@ impl Lies {
     }
 }
 
-fn false_heartbeat(rng: &mut Rng, state: &State, heartbeat: &mut Heartbeat) {
-    let unasked = state.groups().keys().map(|&group| Mark {
+fn false_heartbeat(rng: &mut Rng, state: &State, heartbeat: &mut HeartbeatRequest) {
+    let device = convert::device_id(heartbeat.devices[0].id.as_ref()).expect("the node has named its device");
+    let requested = heartbeat
+        .marks
+        .iter()
+        .filter_map(internal::Mark::to_mark)
+        .map(|(_, mark)| mark);
+    let unrequested = state.groups().keys().map(|&group| Mark {
         group,
         range: None,
         frozen: Version::ZERO,
         digest: None,
     });
-    heartbeat.marks.extend(unasked);
     let frozen = *rng.pick(&[Version::ZERO, Version::MAX]);
-    for mark in &mut heartbeat.marks {
-        (mark.frozen, mark.digest) = (frozen, rng.permille(500).then_some([0xbb; 32]));
-    }
-    heartbeat
-        .damaged
-        .extend(state.volumes().keys().filter(|_| rng.permille(100)));
+    let marks = requested.chain(unrequested).map(|mark| {
+        let digest = rng.permille(500).then_some([0xbb; 32]);
+        internal::Mark::new(device, &Mark { frozen, digest, ..mark })
+    });
+    heartbeat.marks = marks.collect();
+    heartbeat.damaged.extend(
+        state
+            .volumes()
+            .keys()
+            .filter(|_| rng.permille(100))
+            .map(|volume| volume.0),
+    );
 }
 
-fn false_report(rng: &mut Rng, report: &mut AttachmentReport) {
+fn false_report(rng: &mut Rng, report: &mut internal::AttachmentReport) {
     report.mark = 0;
     for group in &mut report.groups {
-        group.epoch = *rng.pick(&[group.epoch, Epoch(0), Epoch(u64::MAX)]);
+        group.epoch = *rng.pick(&[group.epoch, 0, u64::MAX]);
         for member in &mut group.members {
             [member.connected, member.complete, member.comparing] = [(); 3].map(|()| rng.permille(500));
             [member.lacking_blocks, member.copied_blocks] = [(); 2].map(|()| *rng.pick(&[0, 1, u64::MAX]));

@@ -1,136 +1,197 @@
-//! A simulated metadata server: the production Raft node and state machine on an in-memory log store. The gRPC service
-//! is not simulated, so this file takes its place: it proposes commands, and answers queries after a linearizable read.
+//! A simulated metadata server: production's Raft node, state machine and [`Leader`] on an in-memory log store.
+//!
+//! This file takes the place of the server's driver thread, and `requests` that of its gRPC handlers. Neither decides
+//! anything.
 
-mod orders;
-mod upgrade;
+mod requests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::time::Duration;
 
 use cairn_api::Code;
-use cairn_meta::leader::heal::HealSettings;
+use cairn_api::admin::ClusterStatus;
+use cairn_meta::health;
+use cairn_meta::leader::snapshot_jobs::JobRequest;
+use cairn_meta::leader::{Action, Context, Leader, LeaderConfig, MemberInfo, ProposalId};
 use cairn_meta::log::memory::MemoryLogStore;
-use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, NodeError, Ticket};
-use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, InitCluster, VolumeRef};
-use cairn_meta::state::model::{Device, Group, MovePurpose, State};
-use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
+use cairn_meta::raft::{MetaAction, MetaNode, NodeConfig, NodeError, RequestOutcome, Ticket};
+use cairn_meta::state::Refusal;
+use cairn_meta::state::command::{ChangeSettings, Command, InitCluster, Logged};
+use cairn_meta::state::model::{MovePurpose, State};
+use cairn_meta::state::upgrade::Program;
+use cairn_proto::ids::ClusterId;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
-use cairn_storage_node::host::HeldReplica;
 use cairn_testkit::rng::Rng;
 
-pub use self::orders::Order;
-use super::healing::Healing;
 use super::lies::Lies;
-use super::{Ctx, Input, Output};
+use super::{Ctx, Input, Output, address_of};
 use crate::sim::balance::{Sizes, judge_move};
-use crate::sim::msg::{Answer, Msg, Placed, Request};
+use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
+use crate::sim::setup::process_of;
+
+/// A user's request to the metadata leader, which the simulator delivers without the network. It may be retried.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// Snapshots, or a rollback.
+    Job(JobRequest),
+    /// Any change that is a single command.
+    Command(Command),
+}
 
 /// Parameters for starting a simulated metadata server.
 pub struct MetaSetup {
-    /// Which one, from 0 on; its id in the group is one more.
+    /// Index of the server, from 0. Its Raft member id is one more.
     pub index: u8,
-    /// How often the process has been started.
+    /// Number of earlier starts of the process.
     pub run: u32,
-    /// Of its program.
+    /// Feature level of its program.
     pub level: Level,
-    /// The cluster that it founds, if nobody has.
+    /// Id that the first leader gives to the cluster.
     pub cluster: ClusterId,
-    /// After how many entries there is a snapshot, and how many are kept behind it.
+    /// Number of log entries between two Raft snapshots, and number of entries retained before a snapshot.
     pub snapshots: (u64, u64),
-    /// How long a flush of the log takes about.
+    /// Typical duration of a log flush.
     pub flush: Duration,
-    /// What an earlier run left.
+    /// The log that the previous run left.
     pub log: MemoryLogStore,
-    /// How the cluster heals.
-    pub heal: HealSettings,
-    /// Of a seed about space.
+    /// The cluster setting `rebuild-after` that the operator wants.
+    pub rebuild_after: Duration,
+    /// Sizes of devices and groups, in a seed about space.
     pub sizes: Option<Sizes>,
-    /// For the time of flushes.
+    /// Random stream for the duration of flushes.
     pub rng: Rng,
-    /// A planted bug of healing.
     pub planted: Planted,
-    /// Of a seed with a hostile holder and a hostile node.
+    /// Source of false reports, in a seed with a hostile holder and a hostile node.
     pub lies: Option<Lies>,
 }
 
-/// A pending request and its sender, kept until the request's ticket completes.
-struct Asked {
-    from: Process,
-    id: u64,
-    request: Request,
+/// The party that waits for the outcome of a Raft proposal or read.
+#[expect(clippy::large_enum_variant, reason = "most waiters are of the large kind")]
+enum Waiter {
+    Caller {
+        from: Process,
+        id: u64,
+        request: Request,
+    },
+    Leader(ProposalId),
+    /// The order with this number.
+    Order(usize),
+    /// The set-up of a new or recovered cluster.
+    Setup,
 }
 
 /// A simulated metadata server process.
 pub struct MetaActor {
     node: MetaNode<MemoryLogStore>,
+    leader: Leader,
+    /// What this server says about itself with each Raft message, except its clock.
+    info: Rc<MemberInfo>,
+    planted: Planted,
     cluster: ClusterId,
+    rebuild_after_ms: u64,
     flush: Duration,
     rng: Rng,
-    /// It is writing to its log until then, and sees nothing that comes.
+    /// End of the log write in progress. Until then, inputs wait in `inbox`.
     writing_until: Option<Time>,
-    waiting: VecDeque<Input>,
-    asked: BTreeMap<Ticket, Asked>,
-    next_ticket: u64,
-    bootstrap: bool,
-    /// Whether it has heard of a later incarnation. Then it only says so.
+    inbox: VecDeque<Input>,
+    waiters: BTreeMap<Ticket, Waiter>,
+    last_ticket: u64,
+    /// Earliest time for the next command that sets the cluster up.
+    setup_at: Time,
+    /// Whether a recovery has replaced this server. It then rejects all requests.
     is_superseded: bool,
-    healing: Healing,
     lies: Option<Lies>,
     sizes: Option<Sizes>,
-    orders: orders::Orders,
-    programs: upgrade::Programs,
 }
 
+/// Pause between two attempts to set the cluster up.
+const SETUP_PAUSE: Duration = Duration::from_millis(200);
+
 impl MetaActor {
-    /// A process that has just started. Panics when the log can't be used: nothing in the simulation damages it.
+    /// Creates a process that is about to start.
+    ///
+    /// # Panics
+    /// The log is unusable. Nothing in the simulation damages it.
     pub fn new(setup: MetaSetup) -> MetaActor {
-        let mut config = NodeConfig::new(u64::from(setup.index) + 1, u64::from(setup.run) + 1);
+        let id = u64::from(setup.index) + 1;
+        let run = u64::from(setup.run) + 1;
+        let mut config = NodeConfig::new(id, run);
         (config.snapshot_entries, config.retained_entries) = setup.snapshots;
-        (config.level, config.planted) = (setup.level, setup.planted);
+        config.level = setup.level;
+        config.planted = setup.planted;
         let mut log = setup.log;
         log.delay_snapshots(8 * u32::from(setup.index));
-        let node = MetaNode::new(config, log).expect("a log that was only cut off is usable");
-        let healing = Healing::new(setup.heal, setup.planted);
+        let info = MemberInfo {
+            address: address_of(Process::Meta(setup.index)),
+            directory: id,
+            program: Program {
+                level: setup.level,
+                run,
+                ..Program::default()
+            },
+            ..MemberInfo::default()
+        };
         MetaActor {
-            node,
+            node: MetaNode::new(config, log).expect("a log that was only cut off is usable"),
+            leader: Leader::default(),
+            info: info.into(),
+            planted: setup.planted,
             cluster: setup.cluster,
+            rebuild_after_ms: setup.rebuild_after.as_millis() as u64,
             flush: setup.flush,
-            sizes: setup.sizes,
-            lies: setup.lies,
             rng: setup.rng,
             writing_until: None,
-            waiting: VecDeque::new(),
-            asked: BTreeMap::new(),
-            next_ticket: 0,
-            bootstrap: false,
+            inbox: VecDeque::new(),
+            waiters: BTreeMap::new(),
+            last_ticket: 0,
+            setup_at: Time::ZERO,
             is_superseded: false,
-            healing,
-            orders: Default::default(),
-            programs: Default::default(),
+            lies: setup.lies,
+            sizes: setup.sizes,
         }
     }
 
-    /// What is left when the process ends.
+    /// Ends the process, and returns its log.
     pub fn into_log(self) -> MemoryLogStore {
         self.node.into_log()
     }
 
-    /// The state machine.
     pub fn state(&self) -> &State {
         self.node.state()
     }
 
-    /// How far it has applied.
+    /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> u64 {
         self.node.status().applied
     }
 
+    /// Whether this server considers itself the leader.
+    pub fn is_leader(&self) -> bool {
+        self.node.is_ready_leader()
+    }
+
+    /// Returns what `cairn status` would show at these readings of the server's clocks. Changes nothing.
+    pub fn health(&self, now: Time, unix_ms: u64) -> ClusterStatus {
+        health::status(
+            &self.leader.view(&Context::of(&self.node, now, unix_ms)),
+            &health::operator(),
+        )
+    }
+
     pub(super) fn start(&mut self, ctx: &mut Ctx<'_>) {
+        self.leader = Leader::new(LeaderConfig {
+            address: self.info.address.clone(),
+            directory: self.info.directory,
+            program: self.info.program.clone(),
+            started_at: ctx.now,
+            started_unix_ms: ctx.unix_ms,
+            planted: self.planted,
+        });
         self.node.tick(ctx.now);
         self.drive(ctx);
     }
@@ -143,17 +204,23 @@ impl MetaActor {
                 from,
                 message: Msg::Call { id, .. },
             }) if self.is_superseded => {
-                let answer = Answer::Superseded;
-                return ctx.send(from, Msg::Answer { id, answer });
+                return ctx.send(
+                    from,
+                    Msg::Answer {
+                        id,
+                        answer: Answer::Superseded,
+                    },
+                );
             }
             Input::Net(Delivery::Message {
-                message: Msg::Raft(_), ..
+                message: Msg::Raft { .. },
+                ..
             }) if self.is_superseded || ctx.following.sender != own => return,
             _ => {}
         }
-        self.waiting.push_back(input);
+        self.inbox.push_back(input);
         if self.writing_until.is_none_or(|until| until <= ctx.now) {
-            self.go_on(ctx);
+            self.work(ctx);
         }
     }
 
@@ -164,277 +231,205 @@ impl MetaActor {
         if self.node.poll_timeout().is_some_and(|at| at <= ctx.now) {
             self.node.tick(ctx.now);
         }
-        self.go_on(ctx);
+        self.work(ctx);
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
         match self.writing_until {
             _ if self.is_superseded => None,
-            // A tick that is due meanwhile comes late.
+            // A tick that is due during the write comes late.
             Some(until) => Some(until),
             None => earliest([
                 self.node.poll_timeout(),
-                self.node.is_ready_leader().then(|| self.healing.due()),
+                self.is_leader().then(|| self.leader.poll_timeout()),
             ]),
         }
     }
 
-    fn ticket(&mut self) -> Ticket {
-        self.next_ticket += 1;
-        Ticket(self.next_ticket)
-    }
-
-    /// Finishes what was begun, then takes everything that has come meanwhile together.
-    fn go_on(&mut self, ctx: &mut Ctx<'_>) {
+    /// Finishes the log write in progress, handles all waiting inputs as one batch, and then runs the leader's duties.
+    fn work(&mut self, ctx: &mut Ctx<'_>) {
         self.writing_until = None;
         self.drive(ctx);
-        while self.writing_until.is_none() && !self.waiting.is_empty() {
-            while let Some(input) = self.waiting.pop_front() {
-                self.take(ctx, input);
+        while self.writing_until.is_none() && !self.inbox.is_empty() {
+            while let Some(input) = self.inbox.pop_front() {
+                self.handle_input(ctx, input);
             }
             self.drive(ctx);
         }
-        if self.writing_until.is_none() && self.node.is_ready_leader() {
-            self.heal(ctx);
-            self.run_snapshot_jobs(ctx);
-            self.lead_upgrade(ctx);
+        // A follower's tick only updates metrics, which the simulator does not have.
+        while self.writing_until.is_none() && self.is_leader() && self.run_leader(ctx) {
+            self.drive(ctx);
         }
     }
 
-    /// Does what the leader should do about devices that are lost.
-    fn heal(&mut self, ctx: &mut Ctx<'_>) {
-        let state = self.node.state();
-        let is_due = self.healing.due() <= ctx.now;
-        let mut commands = self.healing.decide(state, ctx.now);
-        if let Some(lies) = self.lies.as_ref().filter(|_| is_due)
-            && let Some(confirm) = self.healing.view.confirm_snapshots(state, ctx.now)
-        {
-            ctx.out.push(lies.check(state, &confirm));
-            commands.push(confirm.into());
+    fn handle_input(&mut self, ctx: &mut Ctx<'_>, input: Input) {
+        match input {
+            Input::Order(number, order) => self.handle_order(ctx, number, order),
+            Input::Net(Delivery::Message { from, message }) => match message {
+                Msg::Raft { bytes, sender, unix_ms } => {
+                    let info = MemberInfo {
+                        unix_ms,
+                        ..MemberInfo::clone(&sender)
+                    };
+                    // A simulated server's directory id is its member id.
+                    self.leader.handle_member_message(info.directory, info, ctx.now);
+                    if let Err(error) = self.node.step(&bytes) {
+                        ctx.out.push(Output::Broken(format!(
+                            "{} rejects a message of {from}: {error}",
+                            ctx.me
+                        )));
+                    }
+                }
+                Msg::Call { id, request } => self.handle_request(ctx, from, id, request),
+                Msg::TaskAnswer(response) => {
+                    let cx = Context::of(&self.node, ctx.now, ctx.unix_ms);
+                    self.leader.handle_task_response(&cx, &requests::access(), response);
+                }
+                Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
+            },
+            _ => {}
         }
-        if commands.is_empty() {
-            return;
-        }
-        for command in commands {
-            ctx.note(format_args!("heals: {command:?}"));
-            if let (Command::MoveMember(moving), Some(sizes)) = (&command, &self.sizes)
-                && moving.purpose != MovePurpose::Safety
-            {
-                ctx.out
-                    .push(Output::Moves(judge_move(self.node.state(), sizes, moving)));
+    }
+
+    /// Ticks the leader and carries out its actions. Returns whether a command was proposed.
+    fn run_leader(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let before = self.last_ticket;
+        self.set_up(ctx);
+        // The simulator keeps no backups of the metadata in files, so they never get old.
+        self.leader.record_metadata_backup(ctx.unix_ms);
+        self.leader.tick(&Context::of(&self.node, ctx.now, ctx.unix_ms));
+        while let Some(action) = self.leader.poll_action() {
+            match action {
+                // An old program would not have the code that proposes a command of the new level.
+                Action::Propose { id, entry } if entry.command.level() > self.info.program.level => {
+                    self.leader
+                        .handle_applied(id, Err(Refusal::new(Code::FeatureLevel, "this program is old")));
+                }
+                Action::Propose { id, entry } => {
+                    ctx.note(format_args!("proposes {:?}", entry.command));
+                    self.check_proposal(ctx, &entry.command);
+                    self.propose(Waiter::Leader(id), entry);
+                }
+                Action::SendTask { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
+                // Simulated users poll.
+                Action::WakeCallers(_) => {}
             }
-            let ticket = self.ticket();
-            self.healing.proposed(ticket);
-            self.node.propose(ticket, unix_ms(ctx.now), command);
         }
-        self.drive(ctx);
+        self.last_ticket > before
     }
 
-    fn take(&mut self, ctx: &mut Ctx<'_>, input: Input) {
-        if let Input::Order(number, order) = input {
-            return self.take_order(ctx, number, order);
+    /// Passes the leader's own decisions to the checkers that judge them.
+    fn check_proposal(&self, ctx: &mut Ctx<'_>, command: &Command) {
+        match (command, &self.sizes, &self.lies) {
+            (Command::MoveMember(moving), Some(sizes), _) if moving.purpose != MovePurpose::Safety => {
+                ctx.out.push(Output::Moves(judge_move(self.state(), sizes, moving)));
+            }
+            (Command::ConfirmSnapshots(confirm), _, Some(lies)) => ctx.out.push(lies.check(self.state(), confirm)),
+            _ => {}
         }
-        let Input::Net(Delivery::Message { from, message }) = input else {
+    }
+
+    /// Does what `cairn meta init` does: gives a new cluster its id, and a new or recovered one its settings.
+    fn set_up(&mut self, ctx: &mut Ctx<'_>) {
+        let command: Command = if self.state().cluster().is_none() {
+            InitCluster {
+                incarnation: Default::default(),
+                cluster: self.cluster,
+                feature_level: ctx.levels.cluster.0,
+            }
+            .into()
+        } else if self.state().settings().rebuild_after_ms != self.rebuild_after_ms {
+            ChangeSettings {
+                rebuild_after_ms: Some(self.rebuild_after_ms),
+                ..ChangeSettings::default()
+            }
+            .into()
+        } else {
             return;
         };
-        match message {
-            Msg::Raft(bytes) => {
-                self.programs.heard.insert(from, ctx.levels.of(from));
-                if let Err(error) = self.node.step(&bytes) {
-                    ctx.out.push(Output::Broken(format!(
-                        "{} refuses a message of {from}: {error}",
-                        ctx.me
-                    )));
-                }
-            }
-            Msg::Call { id, mut request } => {
-                if let Some(lies) = self.lies.as_mut().filter(|_| self.node.is_ready_leader()) {
-                    lies.tell(ctx, self.node.state(), &mut self.healing.view, from, &mut request);
-                }
-                if self.node.is_ready_leader()
-                    && let Some(answer) = self
-                        .healing
-                        .heard(self.node.state(), ctx.now, &request)
-                        .or_else(|| self.healing.judge(self.node.state(), ctx.now, &mut request))
-                {
-                    let msg = Msg::Answer { id, answer };
-                    return ctx.send(from, msg);
-                }
-                // A new leader takes proposals before its state is complete. The server checks those too.
-                if self.lies.is_some()
-                    && !self.node.is_ready_leader()
-                    && self.node.status().leader == self.node.status().id
-                    && let Some(answer) = self.healing.judge(self.node.state(), ctx.now, &mut request)
-                {
-                    return ctx.send(from, Msg::Answer { id, answer });
-                }
-                let ticket = self.ticket();
-                match &request {
-                    Request::Command(command) => {
-                        let mut command = self.healing.complete(self.node.state(), ctx.now, command.clone());
-                        upgrade::stamp(&mut command, ctx.levels.of(from));
-                        self.node.propose(ticket, unix_ms(ctx.now), command);
-                    }
-                    _ => self.node.read_index(ticket),
-                }
-                self.asked.insert(ticket, Asked { from, id, request });
-            }
-            Msg::TaskAnswer(answer) => self.orders.snapshot_jobs.handle_response(answer),
-            Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
+        if ctx.now >= self.setup_at {
+            self.setup_at = ctx.now + SETUP_PAUSE;
+            self.propose(
+                Waiter::Setup,
+                Logged {
+                    time_ms: ctx.unix_ms,
+                    by: None,
+                    command,
+                },
+            );
         }
     }
 
-    /// Lets the node work until it is done, or has to wait for its log.
+    fn wait(&mut self, waiter: Waiter) -> Ticket {
+        self.last_ticket += 1;
+        self.waiters.insert(Ticket(self.last_ticket), waiter);
+        Ticket(self.last_ticket)
+    }
+
+    fn propose(&mut self, waiter: Waiter, entry: Logged) {
+        let ticket = self.wait(waiter);
+        self.node.propose_logged(ticket, entry);
+    }
+
+    /// Drives the Raft node until it is idle, or has to wait for its log.
     fn drive(&mut self, ctx: &mut Ctx<'_>) {
         loop {
-            let more = match self.node.drive() {
-                Ok(more) => more,
-                Err(error) => {
-                    ctx.out.push(match error {
-                        NodeError::Level(_) => Output::TooOld,
-                        NodeError::Command(..) => Output::Unreadable(error.to_string()),
-                        _ => Output::Broken(format!("{} has stopped: {error}", ctx.me)),
-                    });
-                    false
-                }
-            };
-            let mut acted = false;
+            let has_more = self.node.drive().unwrap_or_else(|error| {
+                ctx.out.push(match error {
+                    NodeError::Level(_) => Output::TooOld,
+                    NodeError::Command(..) => Output::Unreadable(error.to_string()),
+                    _ => Output::Broken(format!("{} has stopped: {error}", ctx.me)),
+                });
+                false
+            });
+            let mut has_acted = false;
             while let Some(action) = self.node.poll_action() {
-                acted = true;
+                has_acted = true;
                 self.act(ctx, action);
             }
-            if !more && !acted {
-                break;
+            if !has_more && !has_acted {
+                return;
             }
-            // What `drive` sent went out before its log was written: the process may die here.
+            // The messages went out before the log was written, and the process may die here.
             if self.flush > Duration::ZERO && self.rng.permille(300) {
                 self.writing_until = Some(ctx.now + self.rng.spread(self.flush));
                 return;
             }
         }
-        self.found(ctx);
-    }
-
-    /// The first leader gives the cluster its id.
-    fn found(&mut self, ctx: &mut Ctx<'_>) {
-        if self.bootstrap || !self.node.is_ready_leader() || self.node.state().cluster().is_some() {
-            return;
-        }
-        self.bootstrap = true;
-        let ticket = self.ticket();
-        let command = InitCluster {
-            incarnation: Default::default(),
-            cluster: self.cluster,
-            feature_level: ctx.levels.cluster.0,
-        };
-        self.node
-            .propose(ticket, unix_ms(ctx.now), Command::InitCluster(command));
-        self.drive(ctx);
     }
 
     fn act(&mut self, ctx: &mut Ctx<'_>, action: MetaAction) {
         match action {
             MetaAction::Send { to, message } => {
                 let to = Process::Meta(u8::try_from(to - 1).expect("few members"));
-                ctx.send(to, Msg::Raft(message.into()));
-            }
-            MetaAction::Completed(ticket, answer) => {
-                if let Some(proposer) = self.orders.proposed.remove(&ticket) {
-                    return self.proposal_ended(ctx, proposer, answer);
-                }
-                if self.healing.ended(ticket) {
-                    return;
-                }
-                let Some(asked) = self.asked.remove(&ticket) else {
-                    self.bootstrap = false;
-                    return;
-                };
-                let mut answer = self.answer(&asked.request, answer);
-                self.healing
-                    .keep(self.node.state(), ctx.now, &asked.request, &mut answer);
-                self.healing.answered(self.node.state(), &answer, ctx.now);
-                let msg = Msg::Answer { id: asked.id, answer };
-                ctx.send(asked.from, msg);
-            }
-            MetaAction::Leader { id, term } => {
-                self.healing.reset(ctx.now);
-                self.programs.heard.clear();
-                self.orders.snapshot_jobs.reset(self.node.state());
-                ctx.note(format_args!("sees {id} lead in term {term}"));
-            }
-        }
-    }
-
-    fn answer(&self, request: &Request, answer: raft::RequestOutcome) -> Answer {
-        let state = self.node.state();
-        match answer {
-            raft::RequestOutcome::Applied(result) => match *result {
-                Ok(outcome) => Answer::Done {
-                    cluster: state.cluster().unwrap_or_default(),
-                    devices: match &outcome {
-                        Outcome::Attached { groups, .. } => devices_of(state, groups),
-                        _ => Vec::new(),
+                ctx.send(
+                    to,
+                    Msg::Raft {
+                        bytes: message.into(),
+                        sender: self.info.clone(),
+                        unix_ms: ctx.unix_ms,
                     },
-                    outcome,
-                },
-                Err(refusal) if matches!(refusal.code, Code::NotReady | Code::Busy) => Answer::Unknown,
-                // The level has just risen. The caller counts as upgraded, and asks again.
-                Err(refusal) if refusal.code == Code::FeatureLevel => Answer::Unknown,
-                Err(refusal) => Answer::Refused(refusal),
-            },
-            raft::RequestOutcome::Readable => look(state, request),
-            raft::RequestOutcome::Refused(refusal) if refusal.code == Code::NotLeader => {
-                let leader = self.node.status().leader;
-                Answer::NotLeader((leader > 0).then(|| (leader - 1) as u8))
+                );
             }
-            raft::RequestOutcome::Refused(refusal) if refusal.code == Code::InvalidArgument => Answer::Refused(refusal),
-            raft::RequestOutcome::Refused(_) | raft::RequestOutcome::Unknown(_) => Answer::Unknown,
+            MetaAction::Completed(ticket, outcome) => match (self.waiters.remove(&ticket), outcome) {
+                (Some(Waiter::Caller { from, id, request }), outcome) => {
+                    let answer = self.complete_request(ctx, request, outcome);
+                    ctx.send(from, Msg::Answer { id, answer });
+                }
+                (Some(Waiter::Leader(id)), outcome) => self.leader.handle_applied(id, outcome.into_result()),
+                (Some(Waiter::Order(number)), RequestOutcome::Applied(result)) => {
+                    ctx.out.push(Output::OrderEnded(number, result.map(drop)));
+                }
+                // An order without a result is repeated.
+                (Some(Waiter::Order(_) | Waiter::Setup) | None, _) => {}
+            },
+            MetaAction::Leader { id, term } => {
+                drop(
+                    self.leader
+                        .handle_leader_change(&Context::of(&self.node, ctx.now, ctx.unix_ms)),
+                );
+                ctx.note(format_args!("sees leader {id} in term {term}"));
+            }
         }
     }
-}
-
-/// Unix time as this process sees it: any fixed origin will do.
-pub(crate) fn unix_ms(now: Time) -> u64 {
-    1_700_000_000_000 + now.as_nanos() / 1_000_000
-}
-
-fn look(state: &State, request: &Request) -> Answer {
-    if let Request::Volume(id) = request
-        && let Err(refusal) = state.find(&VolumeRef::Id(*id))
-        && refusal.code == Code::Recovering
-    {
-        return Answer::Refused(refusal);
-    }
-    match request {
-        Request::Volume(id) => Answer::Volume(placed(state, *id)),
-        Request::Sources(id, snapshot) => orders::sources(state, *id, *snapshot).unwrap_or_else(Answer::Refused),
-        Request::Volumes => Answer::Volumes(state.volumes().iter().map(|(id, v)| (*id, v.clone())).collect()),
-        Request::Inventory(device, held) => {
-            let unneeded = |held: &&HeldReplica| {
-                state.is_deleted(held.group.volume) || state.may_drop_replica(held.group, device, held.epoch)
-            };
-            Answer::Unneeded(held.iter().filter(unneeded).copied().collect())
-        }
-        // Only a leader says anything about these, and by itself.
-        Request::Heartbeat(_) | Request::Report(..) | Request::Digest(..) | Request::RepairTasks(_) => Answer::Unknown,
-        Request::Command(_) => unreachable!("a command is proposed"),
-    }
-}
-
-fn placed(state: &State, id: VolumeId) -> Option<Placed> {
-    let groups: Vec<Group> = state.groups_of(id).map(|(_, group)| group.clone()).collect();
-    Some(Placed {
-        id,
-        volume: state.volumes().get(&id)?.clone(),
-        devices: devices_of(state, &groups),
-        groups,
-    })
-}
-
-fn devices_of(state: &State, groups: &[Group]) -> Vec<(DeviceId, Device)> {
-    let named: BTreeSet<&DeviceId> = groups.iter().flat_map(Group::listed_devices).collect();
-    let known = named
-        .into_iter()
-        .filter_map(|id| Some((*id, state.devices().get(id)?.clone())));
-    known.collect()
 }

@@ -3,10 +3,11 @@
 
 pub mod client;
 pub mod following;
-pub mod healing;
+
 mod hostile;
 pub mod lies;
 pub mod meta;
+pub mod mover;
 pub mod node;
 pub mod operator;
 pub mod repair_worker;
@@ -29,6 +30,8 @@ pub struct Ctx<'a> {
     pub world: Time,
     /// Time by the process's own clock.
     pub now: Time,
+    /// The process's wall clock, as Unix time in milliseconds.
+    pub unix_ms: u64,
     /// Who it is.
     pub me: Process,
     /// Which metadata servers it follows.
@@ -140,6 +143,8 @@ pub enum Actor {
     Node(Box<node::NodeActor>),
     /// A metadata server.
     Meta(Box<meta::MetaActor>),
+    /// A mover, which executes backup jobs.
+    Mover(Box<mover::MoverActor>),
     /// Who sets the cluster up.
     Operator(Box<operator::OperatorActor>),
 }
@@ -151,7 +156,7 @@ impl Actor {
             Actor::Node(actor) => actor.start(ctx),
             Actor::Meta(actor) => actor.start(ctx),
             Actor::RepairWorker(actor) => actor.start(ctx),
-            Actor::Client(_) | Actor::Operator(_) => {}
+            Actor::Client(_) | Actor::Mover(_) | Actor::Operator(_) => {}
         }
     }
 
@@ -163,6 +168,7 @@ impl Actor {
             Actor::RepairWorker(actor) => actor.handle(ctx, input),
             Actor::Node(actor) => actor.handle(ctx, input),
             Actor::Meta(actor) => actor.handle(ctx, input),
+            Actor::Mover(actor) => actor.handle(ctx, input),
             Actor::Operator(actor) => actor.handle(ctx, input),
         }
     }
@@ -174,6 +180,7 @@ impl Actor {
             Actor::RepairWorker(actor) => actor.handle_timeout(ctx),
             Actor::Node(actor) => actor.handle_timeout(ctx),
             Actor::Meta(actor) => actor.handle_timeout(ctx),
+            Actor::Mover(actor) => actor.handle_timeout(ctx),
             Actor::Operator(actor) => actor.handle_timeout(ctx),
         }
     }
@@ -185,6 +192,7 @@ impl Actor {
             Actor::RepairWorker(actor) => actor.timeout(),
             Actor::Node(actor) => actor.timeout(),
             Actor::Meta(actor) => actor.timeout(),
+            Actor::Mover(actor) => actor.timeout(),
             Actor::Operator(actor) => actor.timeout(),
         }
     }

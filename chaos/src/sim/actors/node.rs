@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
+use cairn_api::internal;
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
 use cairn_meta::state::Outcome;
-use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, RegisterNode};
+use cairn_meta::state::command::{DeviceRegistration, RegisterNode};
 use cairn_meta::state::model::FailureDomain;
 use cairn_meta::state::recovery::NoteFound;
 use cairn_proto::capability::Capability;
@@ -38,9 +39,6 @@ use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
 use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::process::Process;
 use crate::sim::{keys, wire};
-
-/// After so many heartbeats it says what it holds.
-const INVENTORY_BEATS: u64 = 4;
 
 /// Parameters for starting a simulated storage node.
 #[derive(Clone, Debug)]
@@ -146,7 +144,10 @@ pub struct NodeActor {
     confirms_forgot: bool,
     /// When it speaks to meta next.
     beat_at: Option<Time>,
-    beats: u64,
+    /// The call with its inventory that is in flight, and that request.
+    inventory: Option<(u64, Box<internal::ReportInventoryRequest>)>,
+    /// The call with its space usage that is in flight.
+    usage_call: Option<u64>,
     asked_marks: Vec<Mark>,
     held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
@@ -182,7 +183,8 @@ impl NodeActor {
             registered: None,
             confirms_forgot: false,
             beat_at: None,
-            beats: 0,
+            inventory: None,
+            usage_call: None,
             asked_marks: Vec::new(),
             held: Default::default(),
             reporting: None,
@@ -597,7 +599,7 @@ impl NodeActor {
             devices: vec![device],
         };
         let mut calls = Vec::new();
-        let request = Request::Command(Command::RegisterNode(command));
+        let request = Request::Register(command, status.last_volume.as_ref().map(|last| last.volume));
         self.caller.call(ctx.now, request, &mut calls);
         ctx.send_calls(calls);
     }
@@ -641,35 +643,41 @@ impl NodeActor {
         run
     }
 
-    /// Says how it is; now and then what it holds.
+    /// Sends a heartbeat, and in a seed about space the usage of its replicas.
     fn beat(&mut self, ctx: &mut Ctx<'_>) {
         let (Some(node), Some(status)) = (self.registered, self.status()) else {
             return self.register(ctx);
         };
         let (capacity_bytes, used_bytes) = self.space(&status);
-        let device = DeviceReport {
-            id: self.setup.device,
+        let id = self.setup.device;
+        let device = internal::DeviceHeartbeat {
+            id: Some(id.into()),
             capacity_bytes,
             used_bytes,
-            commit_seq: status.commit,
+            commit_seq: status.commit.0,
+            last_volume_id: status.last_volume.as_ref().map_or(0, |last| last.volume.0),
+            inventory_digest: status.inventory_digest,
             failed: status.failed.is_some(),
             trouble: status.failed.unwrap_or_default(),
+            ..Default::default()
+        };
+        let marks = match &mut self.stage {
+            Stage::Serving(host) => host.marks(ctx.now, &std::mem::take(&mut self.asked_marks)),
+            _ => Vec::new(),
         };
         self.held.set(status.held.iter().copied());
         let heartbeat = Heartbeat {
-            marks: match &mut self.stage {
-                Stage::Serving(host) => host.marks(ctx.now, &std::mem::take(&mut self.asked_marks)),
-                _ => Vec::new(),
+            request: internal::HeartbeatRequest {
+                node_id: node.0,
+                run_id: self.run().to_vec(),
+                devices: vec![device],
+                held: Some(self.held.changes()),
+                damaged: status.damaged_volumes.iter().map(|volume| volume.0).collect(),
+                marks: marks.iter().map(|mark| internal::Mark::new(id, mark)).collect(),
+                ..Default::default()
             },
-            usage: self.usage(),
-            changes: self.held.changes(),
-            node,
-            run: self.run(),
-            device,
             held: status.held,
-            damaged: status.damaged_volumes,
         };
-        self.beats += 1;
         let mut calls = Vec::new();
         if self.hostile_call.is_none()
             && let Some(attach) = self.hostile.as_mut().and_then(Hostile::repair)
@@ -678,13 +686,99 @@ impl NodeActor {
         }
         let request = Request::Heartbeat(Box::new(heartbeat));
         self.caller.call(ctx.now, request, &mut calls);
-        if let Stage::Serving(host) = &self.stage
-            && self.beats.is_multiple_of(INVENTORY_BEATS)
-        {
-            let request = Request::Inventory(self.setup.device, host.inventory());
-            self.caller.call(ctx.now, request, &mut calls);
+        if let Some(usage) = self.usage().filter(|_| self.usage_call.is_none()) {
+            let replica = |(group, bytes): (GroupId, u64)| internal::ReplicaUsage {
+                volume_id: group.volume.0,
+                index: group.index.0.into(),
+                views: vec![internal::ViewUsage {
+                    layer: 0,
+                    new_blocks: bytes / BLOCK_BYTES as u64,
+                    exclusive_blocks: 0,
+                }],
+            };
+            let request = internal::ReportUsageRequest {
+                node_id: node.0,
+                run_id: self.run().to_vec(),
+                device: Some(id.into()),
+                replicas: usage.into_iter().map(replica).collect(),
+                first: true,
+                last: true,
+            };
+            self.usage_call = Some(self.caller.call(ctx.now, Request::Usage(request), &mut calls));
         }
         ctx.send_calls(calls);
+    }
+
+    /// Carries out the instructions in the response to a heartbeat. `incarnation` is that of the responding server.
+    fn handle_heartbeat_response(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        response: &internal::HeartbeatResponse,
+        incarnation: ClusterIncarnation,
+    ) {
+        self.held.handle_response(response.held_digest);
+        self.follow_level(ctx);
+        self.asked_marks = response
+            .send_marks
+            .iter()
+            .filter_map(internal::Mark::to_mark)
+            .map(|(_, mark)| mark)
+            .collect();
+        self.beat_at = Some(ctx.now + Duration::from_millis(response.heartbeat_interval_ms.into()));
+        if response.send_found.is_empty() && response.send_inventory.is_empty() {
+            return;
+        }
+        let Some((_, volumes)) = self.listing().filter(|(of, _)| *of == incarnation) else {
+            return;
+        };
+        if !response.send_found.is_empty() {
+            if self.reporting.is_none() {
+                self.send_page(ctx, incarnation, volumes);
+            }
+        } else if let (None, Some(node), Stage::Serving(host)) = (&self.inventory, self.registered, &self.stage) {
+            let request = internal::ReportInventoryRequest {
+                node_id: node.0,
+                run_id: self.run().to_vec(),
+                device: Some(self.setup.device.into()),
+                groups: host.inventory().iter().map(|held| held.to_message(&volumes)).collect(),
+                page: 0,
+                last: true,
+                inventory_digest: host.status().inventory_digest,
+                proof: None,
+            };
+            self.send_inventory(ctx, request.into());
+        }
+    }
+
+    fn send_inventory(&mut self, ctx: &mut Ctx<'_>, request: Box<internal::ReportInventoryRequest>) {
+        let mut calls = Vec::new();
+        let call = self
+            .caller
+            .call(ctx.now, Request::Inventory(request.clone()), &mut calls);
+        ctx.send_calls(calls);
+        self.inventory = Some((call, request));
+    }
+
+    /// Drops the replicas that the leader has named, or sends `request` again with the proof that the leader wants.
+    fn handle_inventory_response(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        mut request: Box<internal::ReportInventoryRequest>,
+        response: &internal::ReportInventoryResponse,
+    ) {
+        if let (Some(wanted), None, Some((_, volumes))) = (response.prove_volume_id, &request.proof, self.listing()) {
+            request.proof = volumes.iter().find(|record| record.volume.0 == wanted).map(Into::into);
+            if request.proof.is_some() {
+                self.send_inventory(ctx, request);
+            }
+        }
+        let replicas = Vec::from_iter(response.drop.iter().filter_map(HeldReplica::from_message));
+        if let Stage::Serving(host) = &mut self.stage
+            && !replicas.is_empty()
+        {
+            ctx.note(format_args!("drops {replicas:?}"));
+            host.handle(ctx.now, HostEvent::Drop { replicas });
+        }
     }
 
     /// The process and its device follow the higher of their incarnations.
@@ -726,9 +820,14 @@ impl NodeActor {
             }
             return;
         }
-        if let Some(Answer::Heard(digest) | Answer::SendFound(digest) | Answer::SendMarks(digest, ..)) = answer {
-            self.held.handle_response(digest);
-            self.follow_level(ctx);
+        if let Some((_, request)) = self.inventory.take_if(|(open, _)| *open == call) {
+            if let Some(Answer::Inventory(response)) = answer {
+                self.handle_inventory_response(ctx, request, &response);
+            }
+            return;
+        }
+        if self.usage_call.take_if(|open| *open == call).is_some() {
+            return;
         }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
         match answer {
@@ -744,24 +843,7 @@ impl NodeActor {
                 self.registered = (!is_refused && !must_confirm).then_some(node);
                 self.beat_at = again;
             }
-            Some(Answer::SendFound(_)) if self.reporting.is_none() => {
-                if let Some((of, volumes)) = self.listing().filter(|(of, _)| *of == sender) {
-                    self.send_page(ctx, of, volumes);
-                }
-                self.beat_at = again;
-            }
-            Some(Answer::SendMarks(_, asked, interval_ms)) => {
-                self.asked_marks = asked;
-                self.beat_at = Some(ctx.now + Duration::from_millis(interval_ms.into()));
-            }
-            Some(Answer::Unneeded(replicas)) => {
-                if let Stage::Serving(host) = &mut self.stage
-                    && !replicas.is_empty()
-                {
-                    ctx.note(format_args!("drops {replicas:?}"));
-                    host.handle(ctx.now, HostEvent::Drop { replicas });
-                }
-            }
+            Some(Answer::Heartbeat(response)) => self.handle_heartbeat_response(ctx, &response, sender),
             Some(Answer::Refused(refusal))
                 if self.registered.is_some() || matches!(refusal.code, Code::NodeNotFound | Code::NodeSuperseded) =>
             {

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::internal::RepairTask;
 use cairn_client::core::api::VolumeHandle;
+use cairn_client::repair_worker::Task;
 use cairn_client::repair_worker::plan::Plan;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::time::{Time, earliest};
@@ -99,7 +101,14 @@ impl RepairWorkerActor {
         self.ask_at = Some(ctx.now + INTERVAL);
         if let Some(Answer::RepairTasks(node, tasks)) = answer {
             self.client.cares_for(node);
-            self.plan.update(ctx.now, &tasks);
+            let task = |task: &RepairTask| {
+                Some(Task {
+                    volume: VolumeId(task.volume_id),
+                    generation_seen: Generation::new(task.generation_seen)?,
+                })
+            };
+            self.plan
+                .update(ctx.now, &Vec::from_iter(tasks.iter().filter_map(task)));
         }
     }
 

@@ -23,8 +23,8 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_testkit::rng::Rng;
 
 use super::actors::following::Following;
-use super::actors::meta::unix_ms;
 use super::actors::{Input, operator};
+use super::clock::true_unix_ms;
 use super::msg::{Msg, Request};
 use super::nemesis::FaultKind;
 use super::network::Delivery;
@@ -251,7 +251,7 @@ impl World {
         let metas = 0..self.options.metas;
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
         self.users.lose_metadata();
-        let time_ms = unix_ms(self.now());
+        let time_ms = true_unix_ms(self.now());
         let second = (time_ms / 1000).max(self.recoveries.incarnation().unix_s() + 1);
         let incarnation = ClusterIncarnation::at(second, self.recoveries.rng.word() as u32);
         let card = self.setup.recover(source, incarnation, time_ms);

@@ -110,7 +110,7 @@ impl World {
             id: self.users.next_id(),
             ..SnapshotOptions::default()
         };
-        self.order(Order::Wish(JobRequest::Snapshots { names, details }), Vec::new())
+        self.order(Order::Job(JobRequest::Snapshots { names, details }), Vec::new())
     }
 
     fn take_one(&mut self) -> Option<Result<(), Broken>> {
@@ -209,7 +209,7 @@ impl World {
             force,
             keep_undone: self.users.rng.permille(600),
         };
-        Some(self.order(Order::Wish(JobRequest::RollBack(rollback)), sources))
+        Some(self.order(Order::Job(JobRequest::RollBack(rollback)), sources))
     }
 
     fn clone_one(&mut self) -> Option<Result<(), Broken>> {

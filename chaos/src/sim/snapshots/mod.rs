@@ -145,7 +145,7 @@ impl Users {
     /// For each such request: whether it was forced.
     fn rollbacks_of(&self, volume: VolumeId) -> impl Iterator<Item = bool> {
         self.requests.iter().filter_map(move |request| match &request.order {
-            Order::Wish(JobRequest::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
+            Order::Job(JobRequest::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
                 Some(it.force)
             }
             _ => None,
@@ -252,7 +252,7 @@ impl World {
             return Ok(());
         }
         let leader = self.slots.iter().find(|(_, slot)| match &slot.actor {
-            Some(Actor::Meta(meta)) if slot.frozen == 0 && meta.leads() => {
+            Some(Actor::Meta(meta)) if slot.frozen == 0 && meta.is_leader() => {
                 (meta.state().incarnation(), meta.applied()) == self.users.watched
             }
             _ => false,

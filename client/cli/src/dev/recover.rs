@@ -3,7 +3,6 @@
 use std::fs;
 
 use cairn_api::{Code, MetaClient, admin};
-use cairn_meta::metadata_backup::Backup;
 use cairn_meta_server::Bootstrap;
 use cairn_ops::{Failure, FailureKind};
 use cairn_proto::shell::quote_path;

@@ -1,0 +1,127 @@
+//! Compares the leader's health status with what the simulator knows to be true, at the end of each seed.
+
+use std::time::Duration;
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::ClusterStatus;
+use cairn_meta::state::model::State;
+
+use super::actors::Actor;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+
+/// Virtual time in which the status must catch up with a cluster at rest. It covers the longest interval of a report.
+const STATUS_BOUND: Duration = Duration::from_secs(90);
+const STATUS_POLL: Duration = Duration::from_secs(1);
+
+impl World {
+    /// Checks that the status reports degraded groups exactly if there are any, and no problem without a lasting cause.
+    pub(super) fn check_health(&mut self) -> Result<(), Broken> {
+        self.await_promise(
+            "health reports degraded volumes, and no others",
+            STATUS_BOUND,
+            STATUS_POLL,
+            World::wrong_degraded_count,
+        )?;
+        self.await_promise(
+            "all problems clear once everything has healed",
+            STATUS_BOUND,
+            STATUS_POLL,
+            World::unexplained_problem,
+        )
+    }
+
+    /// Lets time pass until `obstacle` returns `None`. After `bound`, `promise` is broken by that obstacle.
+    pub(super) fn await_promise(
+        &mut self,
+        promise: &'static str,
+        bound: Duration,
+        pause: Duration,
+        obstacle: fn(&World) -> Option<String>,
+    ) -> Result<(), Broken> {
+        let end = self.now() + bound;
+        while let Some(message) = obstacle(self) {
+            if self.now() >= end {
+                return Err(self.broken(promise, message));
+            }
+            self.pass(pause)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the leader's state and status.
+    fn leader_status(&self) -> Result<(&State, ClusterStatus), String> {
+        let now = self.now();
+        let status = self
+            .slots
+            .range(..Process::OldMeta(0))
+            .find_map(|(_, slot)| match &slot.actor {
+                Some(Actor::Meta(meta)) if meta.is_leader() => Some((
+                    meta.state(),
+                    meta.health(slot.clock.local(now), slot.clock.unix_ms(now)),
+                )),
+                _ => None,
+            });
+        status.ok_or_else(|| "there is no leader".to_string())
+    }
+
+    /// Counts the groups that have fewer replicas in sync, on running nodes with working disks, than their volume wants.
+    fn degraded_groups(&self, state: &State) -> u64 {
+        let is_working = |node: &u8| match &self
+            .slots
+            .get(&Process::Node(*node))
+            .and_then(|slot| slot.actor.as_ref())
+        {
+            Some(Actor::Node(node)) => node.status().is_some_and(|status| status.failed.is_none()),
+            _ => false,
+        };
+        let groups = state.groups().iter().filter(|(id, group)| {
+            let nodes = group.in_sync.iter().filter_map(|device| self.setup.node_of(device));
+            nodes.filter(is_working).count() < usize::from(state.volumes()[&id.volume].replicas)
+        });
+        groups.count() as u64
+    }
+
+    fn wrong_degraded_count(&self) -> Option<String> {
+        let (state, status) = match self.leader_status() {
+            Ok(found) => found,
+            Err(message) => return Some(message),
+        };
+        let expected = self.degraded_groups(state);
+        let reported = status.groups_degraded + status.groups_unavailable;
+        (reported != expected).then(|| {
+            format!(
+                "{expected} groups lack a replica, and the status counts {reported}: {:?}",
+                status.unhealthy
+            )
+        })
+    }
+
+    fn unexplained_problem(&self) -> Option<String> {
+        let (state, status) = match self.leader_status() {
+            Ok(found) => found,
+            Err(message) => return Some(message),
+        };
+        let is_explained =
+            |code: &str| ProblemCode::parse(code).is_some_and(|code| self.has_lasting_cause(state, code));
+        let problem = status.problems.iter().find(|problem| !is_explained(&problem.code))?;
+        Some(format!("{}: {}", problem.code, problem.message))
+    }
+
+    /// Whether this seed has done something that only an operator could undo, and that `code` rightly reports.
+    fn has_lasting_cause(&self, state: &State, code: ProblemCode) -> bool {
+        use ProblemCode::*;
+        let has_lost_devices = self.options.loss || self.setup.has_renewed();
+        match code {
+            MetaFew => self.options.metas < 3,
+            // The simulated disks are tiny.
+            NearlyFull | PoolFull => true,
+            VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare => self.degraded_groups(state) > 0,
+            DeviceDown | DeviceFailed | NodeWithoutDevice => has_lost_devices,
+            DeviceLostWrites => self.disks.iter().any(|disk| disk.has_lied()),
+            VolumesDamaged => self.errors.contains_key("Damaged"),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! Seeds about the leader's timed work: snapshot and backup schedules, the trash, and snapshots that expire.
+//!
+//! Such a seed lasts minutes, so that the shortest schedule runs several times. Beside the usual faults, leaders and
+//! movers are killed, and a minority of the metadata servers has wall clocks that are wrong by up to days. The checkers
+//! measure by the true time:
+//!
+//! 1. Nothing is deleted before its time.
+//! 2. Once everything has healed, each due snapshot, backup and deletion happens.
+//!
+//! `health` then checks that all problems clear.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_meta::leader::snapshot_jobs::JobRequest;
+use cairn_meta::limits::{CLOCK_TOLERANCE_MS, SCHEDULE_EVERY_MS};
+use cairn_meta::state::backups::JobKind;
+use cairn_meta::state::command::{ChangeSettings, Command, RestoreVolume, TrashVolume, UpdateVolume, VolumeRef};
+use cairn_meta::state::history::{RequestId, SnapshotKind, SnapshotOptions};
+use cairn_meta::state::labels::Schedule;
+use cairn_meta::state::model::{State, Volume};
+use cairn_meta::state::samples::create_volume;
+use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::limits::CHUNK_BYTES;
+use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
+
+use super::actors::meta::Order;
+use super::actors::mover::STORE;
+use super::actors::{Actor, Input};
+use super::clock::true_unix_ms;
+use super::faulting::Strike;
+use super::nemesis::FaultKind;
+use super::options::{Ending, Options};
+use super::process::Process;
+use super::world::{Event, World};
+use crate::checker::history::{Broken, End, OpKind};
+
+pub(super) const MOVERS: u8 = 2;
+/// Name of the schedule that takes snapshots of each guest's volume.
+const SNAPSHOTS: &str = "minutely";
+/// Name of the schedule that backs each guest's volume up.
+const BACKUPS: &str = "backups";
+/// Time for which a deleted volume stays in the trash, and for which a snapshot with a lifetime stays.
+const KEPT: Duration = Duration::from_secs(150);
+/// How early a deletion may be: clocks that differ by less count as agreeing, and either may be used.
+const TOLERANCE: Duration = Duration::from_millis(CLOCK_TOLERANCE_MS);
+/// The errors of wrong clocks, in seconds. Each is beyond the tolerance.
+const CLOCK_ERRORS_S: [i64; 6] = [-172_800, -3600, -200, 200, 3600, 172_800];
+const TURN_INTERVAL: Duration = Duration::from_secs(1);
+/// Virtual time in which all that is due must be done: the longest wait for a deletion, a mover's lease, a failed
+/// backup's pause, and two periods of a schedule.
+const DUE_BOUND: Duration = Duration::from_secs(420);
+
+/// A volume, or one of its snapshots.
+type Object = (VolumeId, Option<Layer>);
+
+/// The users and checkers of a seed about schedules.
+pub(super) struct Schedules {
+    rng: Rng,
+    /// Number of snapshots that the schedule keeps.
+    keep: u32,
+    /// The only metadata servers whose clocks may be wrong. They are a minority.
+    unreliable: Vec<Process>,
+    /// Number of volumes and snapshots that users have requested. It makes their names unique.
+    requested: u32,
+    /// The requested snapshot with a lifetime that the state does not have yet, and the time of that request.
+    pending: Option<(JobRequest, Time)>,
+    /// For each object that the leader may delete some time after a user's request: the time of that request.
+    requested_at: BTreeMap<Object, Time>,
+    /// The newest state that was checked, with its log index.
+    checked: (u64, State),
+    /// For each volume, when its newest scheduled snapshot first appeared in the state.
+    snapshot_at: BTreeMap<VolumeId, Time>,
+    /// For each backup job, when it first appeared in the state.
+    job_at: BTreeMap<u64, Time>,
+}
+
+impl Schedules {
+    pub(super) fn new(options: &Options) -> Schedules {
+        let mut rng = Rng::stream(options.seed, "schedules");
+        let first = rng.below(options.metas.into()) as u8;
+        Schedules {
+            keep: rng.within(1, 3) as u32,
+            unreliable: (0..(options.metas - 1) / 2)
+                .map(|offset| Process::Meta((first + offset) % options.metas))
+                .collect(),
+            rng,
+            requested: 0,
+            pending: None,
+            requested_at: BTreeMap::new(),
+            checked: Default::default(),
+            snapshot_at: BTreeMap::new(),
+            job_at: BTreeMap::new(),
+        }
+    }
+}
+
+impl Options {
+    /// Whether this is one of the ordinary seeds that are about schedules.
+    pub(super) fn draws_schedules(&self) -> bool {
+        self.seed % 25 == 13
+    }
+
+    /// Returns the options of a seed about schedules. All of its faults heal.
+    pub fn with_schedules(seed: u64) -> Options {
+        use FaultKind::*;
+        let rng = &mut Rng::stream(seed, "schedule-options");
+        let mut options = Options::of_seed(seed);
+        options.schedules = true;
+        options.metas = *rng.pick(&[3, 3, 5]);
+        options.nodes = *rng.pick(&[3, 4]);
+        options.late_nodes = 0;
+        options.racks = 0;
+        options.lonely = false;
+        options.loss = false;
+        options.race = false;
+        options.rot = false;
+        options.names = false;
+        options.ending = Ending::Held;
+        options.faulty = rng.span(Duration::from_secs(170), Duration::from_secs(260));
+        options.ops_max = 400;
+        options.faults.interval = Duration::from_secs(*rng.pick(&[4, 10, 25]));
+        options.faults.span = Duration::from_secs(*rng.pick(&[1, 4]));
+        options.faults.weights = FaultKind::ALL.map(|kind| match kind {
+            KillMeta | KillNode | KillClient | PowerAll | Freeze | Isolate | OneWay | SplitMeta | TakeOver => {
+                kind.weight()
+            }
+            _ => 0,
+        });
+        options.volumes.truncate(2);
+        options.set_copies(3);
+        for volume in &mut options.volumes {
+            volume.depth = 1;
+            volume.think = Duration::from_secs(3);
+        }
+        options
+    }
+}
+
+/// Iterates over the snapshots that the schedule `SNAPSHOTS` has taken of `volume`.
+fn scheduled(volume: &Volume) -> impl Iterator<Item = Layer> {
+    let all = volume.history.snapshots.iter();
+    all.filter(|(_, it)| it.kind == SnapshotKind::Live && it.schedule == SNAPSHOTS)
+        .map(|(layer, _)| *layer)
+}
+
+fn exists(state: &State, (id, layer): Object) -> bool {
+    state
+        .volumes()
+        .get(&id)
+        .is_some_and(|volume| layer.is_none_or(|layer| volume.snapshot(layer).is_ok()))
+}
+
+impl World {
+    pub(super) fn begin_schedules(&mut self) {
+        self.schedule.at(self.now(), Event::Schedules);
+    }
+
+    /// Lets users do one thing, and perhaps injects one of this seed's own faults.
+    pub(super) fn schedules_turn(&mut self) -> Result<(), Broken> {
+        if !self.busy {
+            return Ok(());
+        }
+        self.schedule.at(self.now() + TURN_INTERVAL, Event::Schedules);
+        if let Some(command) = self.missing_configuration() {
+            return self.tell_leader(Order::Command(command));
+        }
+        if let Some((request, _)) = &self.schedules.pending {
+            self.tell_leader(Order::Job(request.clone()))?;
+        }
+        match self.schedules.rng.below(100) {
+            0..4 => self.set_wrong_clock(),
+            4..6 => self.crash(self.leader_process()),
+            6..8 => {
+                let mover = self.schedules.rng.below(MOVERS.into()) as u8;
+                self.crash(Some(Process::Mover(mover)));
+            }
+            8..11 => self.request_expiring_snapshot(),
+            11..20 => return self.use_trash(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn leader_process(&self) -> Option<Process> {
+        let mut running = self.slots.iter().filter(|(_, slot)| slot.frozen == 0);
+        running
+            .find(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.is_leader()))
+            .map(|(process, _)| *process)
+    }
+
+    /// Gives `order` to the leader, if there is one. The checkers learn its effect from the state.
+    fn tell_leader(&mut self, order: Order) -> Result<(), Broken> {
+        self.leader_process()
+            .map_or(Ok(()), |leader| self.deliver(leader, Input::Order(0, order)))
+    }
+
+    /// Returns the next command that gives the cluster its trash period, or a guest's volume its schedules.
+    fn missing_configuration(&self) -> Option<Command> {
+        let state = &self.schedules.checked.1;
+        let trash_keep_ms = KEPT.as_millis() as u64;
+        if state.settings().trash_keep_ms != trash_keep_ms {
+            return Some(
+                ChangeSettings {
+                    trash_keep_ms: Some(trash_keep_ms),
+                    ..ChangeSettings::default()
+                }
+                .into(),
+            );
+        }
+        let mut ids = self.volumes.iter().map(|volume| volume.created.id);
+        let id = ids.find(|id| state.volumes()[id].attributes.schedules.is_empty())?;
+        let schedule = |name: &str, store: Option<&str>| {
+            let schedule = Schedule {
+                every_ms: *SCHEDULE_EVERY_MS.start(),
+                keep: self.schedules.keep,
+                lock_ms: None,
+                freeze: false,
+                store: store.map(String::from),
+            };
+            (name.to_string(), Some(schedule))
+        };
+        let update = UpdateVolume {
+            volume: VolumeRef::Id(id),
+            name: None,
+            force: false,
+            waits_when_full: None,
+            profile: None,
+            description: None,
+            labels: BTreeMap::new(),
+            schedules: [schedule(SNAPSHOTS, None), schedule(BACKUPS, Some(STORE))].into(),
+            import: None,
+        };
+        Some(update.into())
+    }
+
+    fn set_wrong_clock(&mut self) {
+        let Schedules { rng, unreliable, .. } = &mut self.schedules;
+        let server = *rng.pick(unreliable);
+        let error_s = if rng.permille(250) {
+            0
+        } else {
+            *rng.pick(&CLOCK_ERRORS_S)
+        };
+        if let Some(slot) = self.slots.get_mut(&server) {
+            slot.clock.set_wall_error_ms(error_s * 1000);
+            self.note(format_args!("the wall clock of {server} is off by {error_s} s"));
+            *self.faulting.counts.entry("wrong-clock").or_default() += 1;
+        }
+    }
+
+    fn crash(&mut self, process: Option<Process>) {
+        if let Some(process) = process {
+            self.kill(process, false);
+            let pause = self
+                .schedules
+                .rng
+                .span(Duration::from_millis(100), Duration::from_secs(8));
+            self.later(pause, Strike::Restart(process));
+        }
+    }
+
+    fn request_expiring_snapshot(&mut self) {
+        let now = self.now();
+        let schedules = &mut self.schedules;
+        if schedules.pending.is_none() {
+            schedules.requested += 1;
+            let volume = schedules.rng.pick(&self.volumes).created.id;
+            let details = SnapshotOptions {
+                id: RequestId(u128::from(schedules.requested).to_be_bytes()),
+                lifetime_ms: Some(KEPT.as_millis() as u64),
+                ..SnapshotOptions::default()
+            };
+            let names = vec![(volume, format!("expiring-{}", schedules.requested))];
+            schedules.pending = Some((JobRequest::Snapshots { names, details }, now));
+        }
+    }
+
+    /// Takes a volume without a guest one step further: creates it, moves it to the trash, or restores it.
+    fn use_trash(&mut self) -> Result<(), Broken> {
+        let now = self.now();
+        let schedules = &mut self.schedules;
+        let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
+        let others = Vec::from_iter(schedules.checked.1.volumes().iter().filter(|(id, _)| !has_guest(id)));
+        let command: Command = if others.len() < 3 {
+            schedules.requested += 1;
+            create_volume(&format!("spare-{}", schedules.requested), CHUNK_BYTES).into()
+        } else {
+            let (id, volume) = *schedules.rng.pick(&others);
+            let selector = VolumeRef::Id(*id);
+            match volume.trash {
+                None => {
+                    // An earlier request may still be committed, so the earliest one counts.
+                    schedules.requested_at.entry((*id, None)).or_insert(now);
+                    TrashVolume {
+                        volume: selector,
+                        force: false,
+                        when_unused: false,
+                        dead: None,
+                    }
+                    .into()
+                }
+                Some(_) if schedules.rng.permille(100) => RestoreVolume {
+                    volume: selector,
+                    name: None,
+                }
+                .into(),
+                Some(_) => return Ok(()),
+            }
+        };
+        self.tell_leader(Order::Command(command))
+    }
+
+    /// Checks what has been deleted, if the metadata server `process` has applied entries that no other has.
+    pub(super) fn watch_schedules(&mut self, process: Process) -> Result<(), Broken> {
+        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
+            return Ok(());
+        };
+        if meta.applied() <= self.schedules.checked.0 {
+            return Ok(());
+        }
+        let new = meta.state().clone();
+        let (_, old) = std::mem::replace(&mut self.schedules.checked, (meta.applied(), new.clone()));
+        for (id, volume) in old.volumes() {
+            let snapshots = volume
+                .history
+                .snapshots
+                .iter()
+                .filter(|(_, it)| it.kind == SnapshotKind::Live && it.expires_ms.is_some());
+            for object in snapshots.map(|(layer, _)| (*id, Some(*layer))).chain([(*id, None)]) {
+                if !exists(&new, object) {
+                    self.check_deletion(object, volume)?;
+                }
+            }
+            let Some(after) = new.volumes().get(id) else { continue };
+            if volume.trash.is_some() && after.trash.is_none() {
+                self.schedules.requested_at.remove(&(*id, None));
+                self.count_for_schedules("restored-from-trash");
+            }
+            if scheduled(volume).any(|layer| !exists(&new, (*id, Some(layer)))) {
+                self.count_for_schedules("scheduled-deleted");
+                let left = scheduled(after).count();
+                if left < self.schedules.keep as usize {
+                    let message = format!(
+                        "volume {id} has {left} of its {} scheduled snapshots left",
+                        self.schedules.keep
+                    );
+                    return Err(self.broken("nothing is deleted before its time", message));
+                }
+            }
+            if scheduled(after).max() > scheduled(volume).max() {
+                self.schedules.snapshot_at.insert(*id, self.schedule.now());
+                self.count_for_schedules("scheduled-taken");
+            }
+        }
+        self.record_new_work(&old, &new);
+        Ok(())
+    }
+
+    fn check_deletion(&mut self, object: Object, volume: &Volume) -> Result<(), Broken> {
+        let requested_at = self.schedules.requested_at.remove(&object);
+        let age = requested_at.map(|at| self.now().saturating_since(at));
+        let is_deletable = object.1.is_some() || volume.trash.is_some();
+        if !is_deletable || age.is_none_or(|age| age + TOLERANCE < KEPT) {
+            let message = format!("{object:?} of `{}` is deleted after {age:?}, not {KEPT:?}", volume.name);
+            return Err(self.broken("nothing is deleted before its time", message));
+        }
+        self.count_for_schedules(if object.1.is_some() { "expired" } else { "purged" });
+        Ok(())
+    }
+
+    /// Records when requested snapshots and backup jobs first appear in the state.
+    fn record_new_work(&mut self, old: &State, new: &State) {
+        let now = self.now();
+        let schedules = &mut self.schedules;
+        if let Some((JobRequest::Snapshots { names, .. }, requested_at)) = &schedules.pending
+            && let (id, name) = &names[0]
+            && let Some((layer, _)) = new.volumes()[id].history.named(name)
+        {
+            schedules.requested_at.insert((*id, Some(layer)), *requested_at);
+            schedules.pending = None;
+        }
+        for id in new.backups().open.keys() {
+            schedules.job_at.entry(*id).or_insert(now);
+        }
+        if new
+            .backups()
+            .ended
+            .keys()
+            .any(|id| !old.backups().ended.contains_key(id))
+        {
+            self.count_for_schedules("jobs-ended");
+        }
+    }
+
+    fn count_for_schedules(&mut self, name: &'static str) {
+        *self.users.counts.entry(name).or_default() += 1;
+    }
+
+    /// Corrects all clocks, and checks that everything that is due gets done.
+    pub(super) fn finish_schedules(&mut self) -> Result<(), Broken> {
+        if !self.options.schedules {
+            return Ok(());
+        }
+        self.slots.values_mut().for_each(|slot| slot.clock.set_wall_error_ms(0));
+        // A change of leader also ends all leases, so one mover dies after the last one.
+        self.crash(Some(Process::Mover(0)));
+        self.await_promise(
+            "a due job runs in the end",
+            DUE_BOUND,
+            Duration::from_secs(5),
+            World::overdue_work,
+        )
+    }
+
+    /// Describes a snapshot, backup or deletion that is due and has not happened.
+    fn overdue_work(&self) -> Option<String> {
+        let Schedules {
+            checked: (_, state),
+            snapshot_at,
+            job_at,
+            keep,
+            ..
+        } = &self.schedules;
+        // Without a majority of agreeing clocks, a period starts at the latest reading, which may be days ahead.
+        let horizon_ms = true_unix_ms(self.now() + KEPT + TOLERANCE);
+        let is_due = |end_ms: Option<u64>| end_ms.is_some_and(|end_ms| end_ms <= horizon_ms);
+        for (id, volume) in state.volumes() {
+            if is_due(volume.trash.and_then(|trash| trash.until_ms)) {
+                return Some(format!("volume {id} is still in the trash"));
+            }
+            if let Some(snapshot) = volume
+                .history
+                .snapshots
+                .values()
+                .find(|it| it.kind == SnapshotKind::Live && is_due(it.expires_ms))
+            {
+                return Some(format!("snapshot `{}` of volume {id} has not expired", snapshot.name));
+            }
+            if volume.attributes.schedules.is_empty() {
+                continue;
+            }
+            let writes = self.history.ops().iter().filter(|op| {
+                op.volume == *id && op.kind == OpKind::Write && matches!(op.ended, Some((.., End::Done { .. })))
+            });
+            let written_at = writes.map(|op| op.called.1).max().unwrap_or(Time::ZERO);
+            if snapshot_at.get(id).is_none_or(|at| *at < written_at) {
+                return Some(format!("volume {id} has no scheduled snapshot since its last write"));
+            }
+            if scheduled(volume).count() > *keep as usize {
+                return Some(format!("volume {id} has more than {keep} scheduled snapshots"));
+            }
+            let mut backups = state.backups().ended.iter().filter(|(_, job)| {
+                job.spec.kind == JobKind::Backup
+                    && job.spec.owner == Some(*id)
+                    && job.end.as_ref().is_some_and(|end| end.failure.is_none())
+            });
+            if !backups.any(|(job, _)| job_at.get(job).is_some_and(|at| *at >= written_at)) {
+                return Some(format!(
+                    "volume {id} has no backup since its last write; open: {:?}",
+                    state.backups().open
+                ));
+            }
+        }
+        None
+    }
+}

@@ -597,7 +597,7 @@ impl<L: LogStore> MetaNode<L> {
                     index: entry.index,
                     logged: Box::new(logged),
                     refused: result.as_ref().err().map(|refusal| refusal.code),
-                    events: events.map(|(_, event)| event.message.clone()).collect(),
+                    events: events.map(|(_, event)| event.message()).collect(),
                 });
             }
             let ticket = origin

@@ -70,27 +70,27 @@ macro_rules! table {
 
 table! {
     //                 operator observer hypervisor provisioner backup node meta mover
-    GetStatus:         All      All      All        All         All    All  All  All   "ask for the status";
-    RefreshCredential: All      All      All        All         All    All  No   All   "ask for the root";
-    GetVolume:         All      Own      Own        Own         Own    Task No   All   "look at volumes";
+    GetStatus:         All      All      All        All         All    All  All  All   "view the cluster status";
+    RefreshCredential: All      All      All        All         All    All  No   All   "fetch the root key";
+    GetVolume:         All      Own      Own        Own         Own    Task No   All   "view volumes";
     ListVolumes:       All      Own      Own        Own         Own    Task No   All   "list volumes";
     ListEvents:        All      Own      Own        Own         Own    Task No   No    "list events";
     ListNodes:         All      All      No         No          No     No   No   No    "list nodes";
     ListExports:       All      All      No         No          No     No   No   No    "list exports";
     GetUpgrade:        All      All      No         No          No     No   No   No    "list processes";
     ListDevices:       All      All      No         No          No     No   No   No    "list devices";
-    ExplainStop:       All      All      No         No          No     No   No   No    "ask what would stop";
-    ExplainHeal:       All      Own      No         No          No     No   No   No    "ask why replicas wait";
-    ExplainSlow:       All      Own      Own        Own         No     No   No   No    "ask why volumes are slow";
-    GetLoadHistory:    All      Own      Own        Own         No     No   No   No    "look at the past load";
-    ListVolumeLoads:   All      Own      Own        Own         No     No   No   No    "look at the load of volumes";
-    ListDeviceLoads:   All      All      No         No          No     No   No   No    "look at the load of devices";
-    GetBalance:        All      All      No         No          No     No   No   No    "look at balancing";
+    ExplainStop:       All      All      No         No          No     No   No   No    "check what would stop";
+    ExplainHeal:       All      Own      No         No          No     No   No   No    "diagnose replicas";
+    ExplainSlow:       All      Own      Own        Own         No     No   No   No    "diagnose slow volumes";
+    GetLoadHistory:    All      Own      Own        Own         No     No   No   No    "view the load history";
+    ListVolumeLoads:   All      Own      Own        Own         No     No   No   No    "view the load of volumes";
+    ListDeviceLoads:   All      All      No         No          No     No   No   No    "view the load of devices";
+    GetBalance:        All      All      No         No          No     No   No   No    "view the balancing status";
     ListProfiles:      All      All      No         All         No     No   No   All   "list profiles";
     ListTenants:       All      Own      Own        Own         Own    No   No   No    "list tenants";
-    GetTenant:         All      Own      Own        Own         Own    No   No   No    "look at tenants";
+    GetTenant:         All      Own      Own        Own         Own    No   No   No    "view tenants";
     ListPrincipals:    All      Own      No         No          No     No   No   No    "list credentials";
-    GetGroups:         All      Own      Own        No          Own    Task No   All   "see where replicas are";
+    GetGroups:         All      Own      Own        No          Own    Task No   All   "view replica locations";
     Attach:            All      No       Own        No          No     Task No   Task  "attach volumes";
     Detach:            All      No       Own        No          No     Task No   Task  "detach volumes";
     ConfigureGroups:   All      No       Own        No          No     Task No   Task  "change groups";
@@ -108,7 +108,7 @@ table! {
     PurgeVolume:       All      No       No         Own         No     No   No   No    "purge the trash";
     ListTrash:         All      Own      No         Own         No     No   No   No    "list the trash";
     ListSchedules:     All      Own      No         Own         Own    No   No   No    "list schedules";
-    ChangeSchedules:   All      No       No         No          No     No   No   No    "change the schedules of labels";
+    ChangeSchedules:   All      No       No         No          No     No   No   No    "change label schedules";
     RekeyVolume:       All      No       No         Own         No     No   No   No    "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   Task  "delete volumes";
     CreateSnapshots:   All      No       No         Own         Own    No   No   No    "take snapshots";
@@ -121,7 +121,7 @@ table! {
     FlattenVolume:     All      No       No         Own         No     No   No   No    "flatten clones";
     OpenSnapshot:      All      No       Own        No          Own    Task No   All   "read snapshots";
     ReportReading:     All      No       Own        No          Own    No   No   All   "read snapshots";
-    CreateBackups:     All      No       No         Own         Own    No   No   No    "make backups";
+    CreateBackups:     All      No       No         Own         Own    No   No   No    "create backups";
     ListBackups:       All      Own      No         Own         Own    No   No   No    "list backups";
     ListSeries:        All      Own      No         Own         Own    No   No   No    "list backups";
     RestoreBackup:     All      No       No         Own         No     No   No   No    "restore backups";
@@ -137,7 +137,7 @@ table! {
     AnswerQuery:       No       No       No         No          No     No   No   All   "run a mover";
     ListLastRuns:      No       No       No         No          No     No   No   All   "run a mover";
     ReportGuests:      All      No       Own        No          No     No   No   Task  "report guests";
-    AnswerTask:        All      No       Own        No          No     Task No   Task  "answer tasks";
+    AnswerTask:        All      No       Own        No          No     Task No   Task  "report task results";
     ReportVolumeLoad:  All      No       Own        No          No     No   No   Task  "report the load of volumes";
     EndAttempt:        All      No       Own        No          No     Task No   Task  "act for attachments";
     CloseSpans:        All      No       Own        No          No     Task No   Task  "act for attachments";
@@ -150,7 +150,7 @@ table! {
     RemoveNode:        All      No       No         No          No     No   No   No    "remove nodes";
     RemoveExport:      All      No       No         No          No     No   No   No    "remove exports";
     RemoveDevice:      All      No       No         No          No     No   No   No    "remove devices";
-    LocateDevice:      All      No       No         No          No     No   No   No    "light the slots of devices";
+    LocateDevice:      All      No       No         No          No     No   No   No    "switch device locator LEDs";
     SetMaintenance:    All      No       No         No          No     No   No   No    "put nodes in maintenance";
     ReserveRestart:    All      No       No         No          No     No   No   No    "reserve restarts";
     CancelRestart:     All      No       No         No          No     No   No   No    "cancel restarts";
@@ -171,27 +171,27 @@ table! {
     FinishRotation:    All      No       No         No          No     No   No   No    "finish rotations";
     RevokePrincipal:   All      No       No         No          No     No   No   No    "revoke credentials";
     ConfirmPrincipal:  All      No       No         No          No     No   No   No    "confirm credentials";
-    RotateRoot:        All      No       No         No          No     No   No   No    "replace the root";
-    FinishRootRotation: All     No       No         No          No     No   No   No    "finish replacing the root";
+    RotateRoot:        All      No       No         No          No     No   No   No    "rotate the root key";
+    FinishRootRotation: All     No       No         No          No     No   No   No    "finish a root key rotation";
     RemoveMember:      All      No       No         No          No     No   All  No    "remove metadata servers";
     AddMember:         No       No       No         No          No     No   All  No    "add metadata servers";
     Deliver:           No       No       No         No          No     No   All  No    "send Raft messages";
     Relay:             No       No       No         No          No     No   All  No    "relay heartbeats";
     FetchSnapshot:     No       No       No         No          No     No   All  No    "fetch a Raft snapshot";
     CheckHost:         All      No       All        No          No     All  No   All   "check a host";
-    Leave:             All      No       No         No          No     All  No   No    "speak for a storage host";
+    Leave:             All      No       No         No          No     All  No   No    "act for a storage host";
     RegisterNode:      No       No       No         No          No     All  No   No    "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   No    "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   No    "report inventories";
     ReportUsage:       No       No       No         No          No     All  No   No    "report usage";
     ReportDeviceLoad:  No       No       No         No          No     All  No   No    "report the load of devices";
-    GetPolicy:         No       No       No         No          No     All  No   No    "ask what devices must refuse";
-    ReportFound:       No       No       No         No          No     All  No   No    "report what devices hold";
+    GetPolicy:         No       No       No         No          No     All  No   No    "fetch device fencing state";
+    ReportFound:       No       No       No         No          No     All  No   No    "report stored replicas";
     GetRevoked:        No       No       No         No          No     All  No   No    "fetch the revoked keys";
-    ReportHolding:     All      No       Own        No          No     Task No   Task  "hold volumes";
-    GetIncarnation:    All      All      All        All         All    All  All  All   "ask for the incarnation";
+    ReportHolding:     All      No       Own        No          No     Task No   Task  "keep volumes attached";
+    GetIncarnation:    All      All      All        All         All    All  All  All   "fetch the cluster incarnation";
     Backup:            All      No       No         No          No     No   No   All   "back up the metadata";
-    GetRecovery:       All      No       No         No          No     No   No   No    "look at a recovery";
+    GetRecovery:       All      No       No         No          No     No   No   No    "view the recovery status";
     FinishRecovery:    All      No       No         No          No     No   No   No    "finish a recovery";
     AdoptVolume:       All      No       No         No          No     No   No   No    "adopt volumes";
     DiscardFound:      All      No       No         No          No     No   No   No    "discard replicas";
@@ -223,7 +223,7 @@ impl Access {
             return Ok(());
         }
         if self.roles.has(Role::Guest) {
-            return Err(self.denied("call the metadata servers: its certificate is only for NBD"));
+            return Err(self.denied("call the metadata servers: its certificate is valid only for NBD"));
         }
         let (scopes, doing) = rpc.line();
         let able = Role::ALL
@@ -277,7 +277,7 @@ impl Access {
         match (selector, self.tenants.first()) {
             (VolumeRef::Name(name), Some(own)) if !name.contains('/') => Refusal::new(
                 Code::VolumeNotFound,
-                format!("there is no volume {selector}: name it with its tenant, as `{own}/{name}`"),
+                format!("volume {selector} not found: include the tenant in the name, as in `{own}/{name}`"),
             ),
             _ => not_found(selector),
         }
@@ -288,7 +288,7 @@ impl Access {
         let own = self.tenants.join(" or ");
         match self.permits(Rpc::CreateVolume, &create.tenant, false) {
             true => Ok(()),
-            false => Err(self.denied(&format!("create volumes of other tenants: its own is {own}"))),
+            false => Err(self.denied(&format!("create volumes for other tenants: its tenant is {own}"))),
         }
     }
 
@@ -299,7 +299,9 @@ impl Access {
             self.check_volume(state, Rpc::DeleteSnapshots, &VolumeRef::Id(*id), |_| false)?;
             let snapshot = state.volumes[id].history.snapshots.get(layer);
             if snapshot.is_some_and(|it| it.creator != self.name) && self.check(Rpc::DeleteVolume).is_err() {
-                return Err(self.denied("delete the snapshots of others: use a credential with role provisioner"));
+                return Err(self.denied(
+                    "delete snapshots that other credentials created: use a credential with role provisioner",
+                ));
             }
         }
         Ok(())
@@ -319,7 +321,7 @@ impl Access {
         }
         match order.is_within(self, order.kind.rpc()) {
             true => Ok(()),
-            false => Err(self.denied("reach beyond its tenants: name a volume of its own")),
+            false => Err(self.denied("access other tenants: specify a volume of one of its own tenants")),
         }
     }
 
@@ -332,7 +334,9 @@ impl Access {
             return Err(no_job(id));
         }
         if job.creator != self.name && self.check(Rpc::DeleteBackup).is_err() {
-            return Err(self.denied("cancel the jobs of others: use a credential with role provisioner"));
+            return Err(
+                self.denied("cancel jobs that other credentials created: use a credential with role provisioner")
+            );
         }
         self.check(if job.spec.volume == METADATA {
             Rpc::Backup
@@ -357,9 +361,12 @@ impl Access {
         let is = if roles.is_empty() {
             "has no role".to_string()
         } else {
-            format!("is {}", roles.join(" and "))
+            format!("has role {}", roles.join(" and "))
         };
-        Refusal::new(Code::Denied, format!("`{}` {is} and may not {doing}", self.name))
+        Refusal::new(
+            Code::Denied,
+            format!("credential `{}` {is} and is not permitted to {doing}", self.name),
+        )
     }
 }
 
@@ -429,7 +436,7 @@ impl State {
         let giving = |rpc, roles: Roles| {
             access.check(rpc)?;
             match roles.has(Role::Meta) && caller.own_roles.is_none() {
-                true => Err(access.denied("give role meta without the cluster key: run this on a metadata host")),
+                true => Err(access.denied("grant role meta without the cluster key: run this on a metadata host")),
                 false => Ok(()),
             }
         };
@@ -437,7 +444,12 @@ impl State {
             Command::CreateVolume(create)
                 if access.roles.has(Role::Mover) && access.check_creation(create).is_err() =>
             {
-                let no_job = || Refusal::new(Code::JobNotFound, "a mover creates only the volumes of open restores");
+                let no_job = || {
+                    Refusal::new(
+                        Code::JobNotFound,
+                        "a mover can only create the target volume of an unfinished restore job",
+                    )
+                };
                 self.backups.restore_into(&create.name).map(drop).ok_or_else(no_job)
             }
             Command::CreateVolume(create) => access.check_creation(create),
@@ -560,7 +572,7 @@ impl State {
             | Command::NumberLayers(_)
             | Command::UndoImport(_)
             | Command::DropSeries(_)
-            | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
+            | Command::NoteKeyUsed(_) => Err(access.denied("run commands that are reserved for the metadata leader")),
         }
     }
 
@@ -584,7 +596,7 @@ impl State {
         match is_allowed {
             true => Ok(()),
             false => Err(access.denied(&format!(
-                "act for the client of volume `{}`: attach it first",
+                "act as the attached client of volume `{}`: attach the volume first",
                 volume.name
             ))),
         }

@@ -4,7 +4,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::{Outcome, Refusal, State};
 
 record! {
@@ -31,17 +31,21 @@ impl State {
     pub(super) fn note_read(&mut self, time_ms: u64, by: &str, command: &NoteRead) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&VolumeRef::Id(command.volume))?;
         let name = &volume.name;
-        let message = match command.layer {
-            Some(layer) => format!("`{by}` may read snapshot `{name}@{}`", volume.snapshot(layer)?.name),
-            None => format!("`{by}` may read the origins of volume `{name}`"),
+        let reader = by.to_string();
+        let details = match command.layer {
+            Some(layer) => EventDetails::SnapshotRead {
+                reader,
+                snapshot: volume.snapshot(layer)?.name.clone(),
+            },
+            None => EventDetails::OriginsRead { reader },
         };
-        self.log_event(Event::new(time_ms, EventKind::SnapshotRead, message).of_volume(id, name));
+        self.log_event(Event::new(time_ms, details).of_volume(id, name));
         Ok(Outcome::Done)
     }
 
     pub(super) fn note_backup(&mut self, by: &str, command: &NoteBackup) -> Result<Outcome, Refusal> {
-        let message = format!("`{by}` gets a backup of the metadata");
-        self.log_event(Event::new(command.time_ms, EventKind::MetadataBackedUp, message));
+        let reader = by.to_string();
+        self.log_event(Event::new(command.time_ms, EventDetails::MetadataBackedUp { reader }));
         Ok(Outcome::Done)
     }
 }

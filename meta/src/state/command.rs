@@ -693,10 +693,10 @@ commands! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// The bytes are not a valid encoding of a command.
-    #[error("the command is damaged: {0}")]
+    #[error("corrupt Raft log command: {0}")]
     Damaged(#[from] DecodeError),
     /// The command was written by a newer program version.
-    #[error("the command has format {format} and tag {tag}, which this version does not know: run a newer one")]
+    #[error("unknown Raft log command (format {format}, tag {tag}): upgrade this server to a newer version")]
     Unknown {
         /// Format byte of the unknown command.
         format: u8,
@@ -704,7 +704,7 @@ pub enum CommandError {
         tag: u16,
     },
     /// The encoded command, of the given size in bytes, exceeds `COMMAND_BYTES_MAX`.
-    #[error("the command has {0} bytes, at most {COMMAND_BYTES_MAX} are allowed")]
+    #[error("the Raft log command is too large: {0} bytes, the limit is {COMMAND_BYTES_MAX}")]
     TooLarge(usize),
 }
 

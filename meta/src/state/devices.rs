@@ -8,7 +8,7 @@ use crate::limits::{
     NODES_PER_PRINCIPAL_MAX, REPORTS_MAX, TEXT_BYTES_MAX,
 };
 use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Device, DeviceState, Node, State};
 use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
@@ -24,7 +24,10 @@ impl State {
             Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
                 let name = &node.name;
                 let owner = &node.principal;
-                let text = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
+                let text = format!(
+                    "node `{name}` is registered to credential `{owner}`: use that credential, or choose another \
+                     --name"
+                );
                 return Err(Refusal::new(Code::Denied, text));
             }
             Some((id, _)) => *id,
@@ -32,7 +35,7 @@ impl State {
             None if self.nodes.len() >= NODES_MAX => {
                 return Err(Refusal::new(
                     Code::TooMany,
-                    format!("the cluster has {NODES_MAX} nodes, and that is the limit"),
+                    format!("the cluster has reached the limit of {NODES_MAX} nodes"),
                 ));
             }
             None => {
@@ -47,7 +50,7 @@ impl State {
             }
         };
         if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
-            self.end_maintenance(time_ms, id, "it was stopped, and is back");
+            self.end_maintenance(time_ms, id, EventCause::NodeBack);
             let old = self.nodes[&id].version.clone();
             self.note_version(time_ms, ProcessRef::Node(id, &command.name), &old, &command.version);
         }
@@ -63,10 +66,8 @@ impl State {
             feature_level: command.feature_level,
         };
         if self.nodes.insert(id, node).is_none() {
-            let message = format!("storage node `{}` was registered for the first time", command.name);
-            let mut event = Event::new(time_ms, EventKind::NodeAdded, message);
-            event.node = Some(id);
-            self.log_event(event);
+            let node = command.name.clone();
+            self.log_node_event(Event::new(time_ms, EventDetails::NodeAdded { node }), id);
         }
         let devices = command
             .devices
@@ -105,7 +106,7 @@ impl State {
         if is_new && self.devices.len() >= DEVICES_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
-                format!("the cluster has {DEVICES_MAX} devices, and that is the limit: remove some first"),
+                format!("the cluster has reached the limit of {DEVICES_MAX} devices: remove unused devices first"),
             ));
         }
         if is_new {
@@ -130,12 +131,12 @@ impl State {
         let forgot_now = device.confirms_forgot && known_before.is_some();
         let forgot = forgot_now || known.is_some_and(|known| known.lost_writes);
         let commit_seq = known.map_or(device.commit_seq, |known| known.commit_seq.max(device.commit_seq));
-        let trouble = match known {
-            Some(known) if forgot_now => format!(
-                "it came back without commit {}, which was durable: it has lost data",
-                known.commit_seq
-            ),
-            Some(known) if known.lost_writes => known.problem.clone(),
+        let loss = known.filter(|_| forgot_now).map(|known| EventCause::CommitLost {
+            commit: known.commit_seq,
+        });
+        let trouble = match (&loss, known) {
+            (Some(loss), _) => loss.to_string(),
+            (None, Some(known)) if known.lost_writes => known.problem.clone(),
             _ => String::new(),
         };
         let record = Device {
@@ -164,39 +165,24 @@ impl State {
                 }
                 former.principal.clone_from(&record.principal);
             });
-        let text = record.problem.clone();
         self.devices.insert(id, record);
-        let note = |state: &mut State, kind, what: &str, cause: &str| {
-            let message = format!("{} {what}", state.describe_device(&id));
-            state.log_device_event(Event::new(time_ms, kind, message).with_cause(cause), id);
+        let name = self.device_name(&id);
+        let mut log = |details, cause: Option<EventCause>| {
+            self.log_device_event(Event::new(time_ms, details).with_cause(cause), id);
         };
         match former_node {
-            None if superseded.is_empty() => {
-                note(self, EventKind::DeviceAdded, "was registered for the first time", "")
-            }
-            None => note(
-                self,
-                EventKind::DeviceReformatted,
-                "was formatted anew: what it held is gone",
-                "",
-            ),
-            Some(former) if former != node => note(self, EventKind::DeviceMoved, "is served by another node now", ""),
+            None if superseded.is_empty() => log(EventDetails::DeviceAdded { device: name.clone() }, None),
+            None => log(EventDetails::DeviceReformatted { device: name.clone() }, None),
+            Some(former) if former != node => log(EventDetails::DeviceMoved { device: name.clone() }, None),
             Some(_) => {}
         }
         if forgot_now {
-            note(
-                self,
-                EventKind::DeviceLostWrites,
-                "has lost what it had acknowledged",
-                &text,
-            );
+            log(EventDetails::DeviceLostWrites { device: name.clone() }, loss);
         }
         if was_failed {
-            note(
-                self,
-                EventKind::DeviceRecovered,
-                "can be written again",
-                "its node was started anew",
+            log(
+                EventDetails::DeviceRecovered { device: name },
+                Some(EventCause::NodeRestarted),
             );
         }
         Ok(forgot_now)
@@ -225,8 +211,8 @@ impl State {
             return Err(Refusal::new(
                 Code::DeviceSuperseded,
                 format!(
-                    "device {id} was formatted anew or taken out since: this is an old copy of it; take it out of \
-                     the node's configuration"
+                    "device {id} is an outdated copy of a device that has since been reformatted or removed: remove \
+                     it from the node's configuration"
                 ),
             ));
         }
@@ -243,8 +229,8 @@ impl State {
         let claimed = || self.devices_with(id.uuid).filter(is_claimed);
         if let Some((_, known)) = claimed().find(|(_, known)| known.principal != *by) {
             let text = format!(
-                "device {id} belongs to `{}`: if the disk was moved, run `cairn access assign-device {} {by}`, and \
-                 start this node again",
+                "device {id} is registered to credential `{}`: if the disk was moved, run `cairn access \
+                 assign-device {} {by}` and restart this node",
                 known.principal, id.uuid
             );
             return Err(Refusal::new(Code::Denied, text));
@@ -260,8 +246,9 @@ impl State {
                 Err(Refusal::new(
                     Code::DeviceElsewhere,
                     format!(
-                        "device {id} is served by node `{name}`, which is up: one device can't be served twice; is \
-                         this a copy of it? If it was moved here, stop it there and try again in a few seconds"
+                        "device {id} is already in use on node `{name}`, which is up, and can't be served twice: \
+                         check whether this disk is a copy. If it was moved here, stop it on that node and try again \
+                         in a few seconds"
                     ),
                 ))
             }
@@ -272,7 +259,7 @@ impl State {
         if command.devices.len() > REPORTS_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("at most {REPORTS_MAX} devices in one report"),
+                format!("a report can contain at most {REPORTS_MAX} devices"),
             ));
         }
         for report in &command.devices {
@@ -297,13 +284,13 @@ impl State {
             };
             device.state = after;
             if before != after {
-                let cause = device.problem.clone();
-                let text = self.describe_device(&report.id);
-                let (kind, message) = match after {
-                    DeviceState::Failed => (EventKind::DeviceFailed, format!("{text} can't acknowledge writes")),
-                    _ => (EventKind::DeviceRecovered, format!("{text} can be written again")),
+                let cause = EventCause::text(&device.problem);
+                let device = self.device_name(&report.id);
+                let details = match after {
+                    DeviceState::Failed => EventDetails::DeviceFailed { device },
+                    _ => EventDetails::DeviceRecovered { device },
                 };
-                self.log_device_event(Event::new(time_ms, kind, message).with_cause(cause), report.id);
+                self.log_device_event(Event::new(time_ms, details).with_cause(cause), report.id);
             }
         }
         self.sample_usage(time_ms);
@@ -330,7 +317,8 @@ fn check_principal_limit(by: &str, owned: impl Iterator, max: usize, what: &str)
     if by.is_empty() || owned.count() < max {
         return Ok(());
     }
-    let text = format!("`{by}` has {max} {what}, which is the limit: give each host a credential of its own");
+    let text =
+        format!("credential `{by}` has reached the limit of {max} {what}: use a separate credential for each host");
     Err(Refusal::new(Code::TooMany, text))
 }
 
@@ -338,7 +326,7 @@ fn check_node(command: &RegisterNode) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::new(Code::InvalidArgument, why));
     if !is_name(&command.name, NAME_BYTES_MAX) {
         return refuse(format!(
-            "`{}` can't name a node: use 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`",
+            "`{}` is not a valid node name: use 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`",
             command.name.escape_debug().take(40).collect::<String>()
         ));
     }
@@ -346,19 +334,19 @@ fn check_node(command: &RegisterNode) -> Result<(), Refusal> {
     let texts = [&domain.room, &domain.rack, &domain.host, &command.version];
     if texts.iter().any(|text| text.len() > NAME_BYTES_MAX) {
         return refuse(format!(
-            "room, rack, host and version have at most {NAME_BYTES_MAX} bytes"
+            "room, rack, host and version must each be at most {NAME_BYTES_MAX} bytes long"
         ));
     }
     let mut ids: Vec<DeviceUuid> = command.devices.iter().map(|device| device.id.uuid).collect();
     ids.sort_unstable();
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
         return refuse(format!(
-            "node `{}` has device {} twice: is one a copy of the other?",
+            "node `{}` lists device {} twice: check whether one disk is a copy of the other",
             command.name, pair[0]
         ));
     }
     if ids.len() > DEVICES_PER_NODE_MAX {
-        return refuse(format!("a node serves at most {DEVICES_PER_NODE_MAX} devices"));
+        return refuse(format!("a node can have at most {DEVICES_PER_NODE_MAX} devices"));
     }
     Ok(())
 }
@@ -372,16 +360,16 @@ fn check_device(device: &DeviceRegistration) -> Result<(), Refusal> {
     };
     let addresses = &device.addresses;
     if addresses.is_empty() || addresses.len() > ADDRESSES_MAX {
-        return refuse(format!("give 1 to {ADDRESSES_MAX} addresses"));
+        return refuse(format!("specify 1 to {ADDRESSES_MAX} network addresses"));
     }
     if let Some(address) = addresses.iter().find(|address| !is_address(address)) {
         return refuse(format!(
-            "`{}` is not an address: write host:port",
+            "`{}` is not a valid address: use host:port",
             address.escape_debug()
         ));
     }
     if device.id.uuid == DeviceUuid::default() || device.capacity_bytes == 0 {
-        return refuse("it has no UUID or no capacity: format it first".to_string());
+        return refuse("the device has no UUID or no capacity: format it first".to_string());
     }
     Ok(())
 }

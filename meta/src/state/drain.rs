@@ -6,7 +6,7 @@ use cairn_api::Code;
 use cairn_proto::ids::*;
 
 use crate::state::command::{DrainDevice, DrainNode};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Drain, Group, State};
 use crate::state::placement::SpareSelector;
 use crate::state::{Outcome, Refusal};
@@ -50,19 +50,11 @@ impl State {
             self.nodes.get_mut(&id).expect("it was just there").draining = None;
             return Err(refusal);
         }
-        let (kind, message) = match command.drain {
-            true => (
-                EventKind::NodeDraining,
-                format!("storage node `{name}` is to hold nothing: its replicas are made elsewhere"),
-            ),
-            false => (
-                EventKind::NodeUndrained,
-                format!("storage node `{name}` may hold replicas again"),
-            ),
+        let details = match command.drain {
+            true => EventDetails::NodeDraining { node: name },
+            false => EventDetails::NodeUndrained { node: name },
         };
-        let mut event = Event::new(time_ms, kind, message).with_cause("an operator wants it");
-        event.node = Some(id);
-        self.log_event(event);
+        self.log_node_event(Event::new(time_ms, details).with_cause(EventCause::Operator), id);
         Ok(Outcome::Done)
     }
 
@@ -80,7 +72,6 @@ impl State {
         if command.drain == device.attributes.draining.is_some() || !device.is_in_use() {
             return Ok(Outcome::Done);
         }
-        let device_label = self.describe_device(&id);
         if command.drain {
             self.check_drain(id, &command.unresponsive)?;
         }
@@ -93,14 +84,12 @@ impl State {
             .expect("it was just there")
             .attributes
             .draining = draining;
-        let (kind, what) = match command.drain {
-            true => (
-                EventKind::DeviceDraining,
-                "is to hold nothing: its replicas are made elsewhere",
-            ),
-            false => (EventKind::DeviceUndrained, "may hold replicas again"),
+        let device = self.device_name(&id);
+        let details = match command.drain {
+            true => EventDetails::DeviceDraining { device },
+            false => EventDetails::DeviceUndrained { device },
         };
-        self.log_device_event(Event::new(time_ms, kind, format!("{device_label} {what}")), id);
+        self.log_device_event(Event::new(time_ms, details), id);
         Ok(Outcome::Done)
     }
 
@@ -146,9 +135,9 @@ impl State {
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
-                "{what} can't be emptied: {stuck} of its {all} replicas (the first is of group {index} of volume \
-                 `{}`) have no other device that answers, has room, and stands on a distinct {spread} from the other \
-                 replicas ({obstacles}); add a node, or start those that are down, and try again",
+                "cannot drain {what}: for {stuck} of its {all} replicas (first: group {index} of volume `{}`), no \
+                 other device is online, has enough free space, and is on a different {spread} than the other \
+                 replicas ({obstacles}); add a node or start the nodes that are down, and try again",
                 volume.name
             ),
         ))

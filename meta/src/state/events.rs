@@ -1,182 +1,205 @@
-//! What has happened, for people: events in the state, written by [`State::apply`] alone.
+//! The cluster's event log, which is part of the replicated state and is written only by [`State::apply`].
 //!
-//! One command writes one event for each thing that people would name, not one for each group: a node that dies with
-//! thousands of groups must not push everything else out.
+//! An event stores its kind and typed fields (`details.rs`), and its text is rendered when it is shown (`render.rs`).
 //!
-//! The newest events are all kept. Older ones stay in a *ring* for their kind, where each caller has a share.
+//! A command writes one event per affected object, not one per group: the failure of a node with thousands of groups
+//! must not evict all other events.
+//!
+//! All recent events are kept. Older ones are kept in a *ring* for their category, in which each caller has a share.
+
+mod details;
+mod level1;
+mod render;
+#[cfg(test)]
+mod tests;
+mod variants;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::Bound;
 
 use cairn_proto::ids::*;
+use cairn_proto::level::Level;
 
+pub use self::details::{ClientName, DeviceName, EventCause, EventDetails, JobName};
+use self::variants::Truncate;
 use crate::limits::{CALLER_EVENTS_KEPT, EVENTS_KEPT, EVENTS_STORED_MAX, RING_EVENTS_KEPT, TEXT_BYTES_MAX};
 use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
+use crate::state::map::Map;
 use crate::state::model::State;
+use crate::state::parts::{PartReader, PartWriter};
+use crate::state::samples::{Sample, SchemaFacts};
+use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
+/// Lowest feature level at which events are stored as fields instead of rendered text.
+const EVENT_FIELDS_LEVEL: Level = Level(2);
+/// Maximum length in bytes of an event's message, and of its cause. Applies both to the stored strings in total and to
+/// the rendered text.
+const EVENT_TEXT_BYTES_MAX: usize = TEXT_BYTES_MAX * 2;
+
 numbered! {
-    /// What an event is about. Numbers and texts are stable.
+    /// The type of an event. Numbers and names are stable, because programs rely on them.
     pub enum EventKind {
         /// A volume was created.
         VolumeCreated = 1,
-        /// A volume was made larger.
+        /// A volume was resized.
         VolumeGrown = 2,
         /// A setting of a volume was changed.
         VolumeSet = 90,
-        /// `cairn volume evict` has taken a disk from its guest.
+        /// A guest was evicted from a volume with `cairn volume evict`.
         GuestEvicted = 89,
-        /// A volume has another name.
+        /// A volume was renamed.
         VolumeRenamed = 170,
-        /// A volume was put into the trash.
+        /// A volume was moved to the trash.
         VolumeTrashed = 171,
-        /// A volume was taken out of the trash.
+        /// A volume was restored from the trash.
         VolumeRestored = 172,
-        /// A volume was deleted.
+        /// A volume was permanently deleted.
         VolumeDeleted = 3,
-        /// A client has attached a volume.
+        /// A client attached a volume.
         Attached = 4,
-        /// A guest or a client has taken a volume from another one.
+        /// A guest or a client took over a volume from another one.
         TakenOver = 5,
-        /// A client has detached a volume.
+        /// A client detached a volume.
         Detached = 6,
-        /// A repair worker has attached a volume.
+        /// A repair worker attached a volume.
         RepairWorkerBegan = 7,
-        /// A repair worker has detached a volume.
+        /// A repair worker finished and detached a volume.
         RepairWorkerDone = 8,
-        /// A replica is not in sync any more.
+        /// A replica was marked out of sync.
         Ejected = 9,
-        /// A replica is being filled.
+        /// A replica started to resync.
         Joining = 10,
-        /// A replica is not being filled any more, and is not complete.
+        /// A replica stopped resyncing before it was in sync.
         JoinEnded = 11,
-        /// A replica is in sync.
+        /// A replica finished resyncing and is in sync.
         Admitted = 12,
-        /// Another device has taken the place of one that is lost.
+        /// A lost replica is being rebuilt on another device.
         Replaced = 13,
-        /// A replica is not needed any more.
+        /// A replica that is no longer needed was removed.
         Released = 14,
-        /// A device was registered for the first time.
+        /// A device was added to the cluster.
         DeviceAdded = 15,
-        /// A device is down.
+        /// A device went down.
         DeviceDown = 16,
-        /// A device that was down is up again.
+        /// A device that was down is back online.
         DeviceBack = 17,
-        /// A device can't acknowledge writes.
+        /// A device failed and cannot accept writes.
         DeviceFailed = 18,
-        /// A device that had failed can acknowledge writes again.
+        /// A failed device is writable again.
         DeviceRecovered = 19,
-        /// A device has lost what it had acknowledged.
+        /// A device lost writes that it had acknowledged.
         DeviceLostWrites = 20,
-        /// A device was formatted anew.
+        /// A device was reformatted, and its previous data is lost.
         DeviceReformatted = 21,
-        /// A device is served by another node.
+        /// A device was moved to another storage node.
         DeviceMoved = 22,
-        /// A storage node was registered for the first time.
+        /// A storage node was added to the cluster.
         NodeAdded = 23,
         /// A metadata server was added.
         MemberAdded = 24,
         /// A metadata server was removed.
         MemberRemoved = 25,
-        /// A replica is to be on another device.
+        /// A replica is being moved to another device.
         Moving = 26,
-        /// A node is to hold nothing.
+        /// A storage node started draining: its replicas are moved to other nodes.
         NodeDraining = 27,
-        /// A node is not emptied any more.
+        /// The drain of a storage node was cancelled.
         NodeUndrained = 28,
-        /// A device is to hold nothing.
+        /// A device started draining: its replicas are moved to other devices.
         DeviceDraining = 100,
-        /// A device may hold replicas again.
+        /// The drain of a device was cancelled.
         DeviceUndrained = 101,
         /// A device was removed.
         DeviceRemoved = 102,
         /// A storage node was removed.
         NodeRemoved = 103,
-        /// A node may be away for a while.
+        /// A storage node entered maintenance.
         MaintenanceBegan = 104,
-        /// The maintenance of a node is over.
+        /// A storage node left maintenance.
         MaintenanceEnded = 105,
         /// A setting of the cluster was changed.
         SettingChanged = 106,
-        /// A problem was muted.
+        /// A health problem was muted.
         ProblemMuted = 110,
-        /// A mute has ended: by a command, by its time, or because the problem got worse.
+        /// A health problem was unmuted: by an operator, on expiry, or because the problem got worse.
         MuteEnded = 111,
         /// A profile was created, changed or deleted.
         ProfileChanged = 181,
-        /// An export has reported for the first time, or with another version.
+        /// An export process registered for the first time, or with a different version.
         ExportRegistered = 92,
-        /// An operator has removed an export.
+        /// An operator removed an export from the cluster.
         ExportRemoved = 91,
-        /// A metadata server or a node has started with another version.
+        /// A metadata server or a storage node restarted with a different version.
         VersionChanged = 120,
-        /// `cairn upgrade wait` has let a metadata server or a node restart.
+        /// `cairn upgrade wait` cleared a metadata server or a storage node to restart.
         RestartReserved = 121,
-        /// The cluster has reached the next feature level.
+        /// An upgrade finished, and the cluster is at the next feature level.
         UpgradeFinished = 122,
-        /// An operator has changed the limits, the floor or the weight of a volume.
+        /// An operator changed the I/O limits, the IOPS floor or the weight of a volume.
         VolumeLimited = 216,
-        /// Volumes keep their old floor, because their devices have no room for a raised default.
+        /// A higher default IOPS floor could not be applied to some volumes, which keep their old floor.
         FloorRefused = 217,
         /// A tenant was created, changed or deleted.
         TenantChanged = 222,
-        /// A tenant has reached its quota of used bytes.
+        /// A tenant reached its quota of used space.
         TenantFull = 223,
-        /// A tenant is below its quota of used bytes again.
+        /// A tenant is below its quota of used space again.
         TenantHasRoom = 224,
-        /// A device has another weight or medium.
+        /// The weight, medium or IOPS of a device was changed.
         DeviceSet = 182,
-        /// A node has other labels.
+        /// The labels of a storage node were changed.
         NodeSet = 183,
-        /// An encrypted volume has got its key.
+        /// The encryption key of a volume was created.
         VolumeKeySet = 29,
-        /// The key of a volume was wrapped anew.
+        /// The encryption key of a volume was rewrapped with a key-encryption key.
         VolumeRekeyed = 30,
         /// A credential was created.
         PrincipalCreated = 31,
-        /// A credential has got a new key.
+        /// A credential was rotated to a new key.
         PrincipalRotated = 32,
         /// The old key of a credential was revoked.
         RotationFinished = 33,
         /// A credential was revoked.
         PrincipalRevoked = 34,
-        /// Another principal may serve a device.
+        /// A device was assigned to a different credential.
         DeviceAssigned = 35,
-        /// Somebody reads a volume beside the client that has attached it.
+        /// A client was granted read access to a volume without attaching it.
         Probed = 36,
-        /// Somebody may read a snapshot, or the origins of a clone.
+        /// A client was granted read access to a snapshot, or to the origin snapshots of a clone.
         SnapshotRead = 238,
-        /// Somebody has got a backup of the metadata.
+        /// A backup of the cluster metadata was requested.
         MetadataBackedUp = 239,
-        /// Somebody has asked for a job of a mover, such as a backup or a restore.
+        /// A job, such as a backup or a restore, was queued on request.
         JobQueued = 150,
-        /// Such a job is done. The successes of schedules have no event.
+        /// A job completed. Scheduled jobs that succeed are not logged.
         JobDone = 151,
-        /// A job has failed, or was cancelled.
+        /// A job failed or was cancelled.
         JobFailed = 152,
-        /// The cluster has forgotten a store.
+        /// A backup store was removed from the cluster with `cairn store forget`.
         StoreForgotten = 153,
-        /// The replacement of the root has taken a step.
+        /// A root key rotation advanced to its next step.
         RootRotated = 240,
-        /// A credential has its rights again after a recovery.
+        /// A credential was confirmed after a metadata recovery, which restores its permissions.
         PrincipalConfirmed = 241,
-        /// A guest has waited for over 5 s.
+        /// A guest's I/O has been stalled for over 5 s.
         GuestWaits = 37,
-        /// A recovery of the metadata has begun.
+        /// A metadata recovery started.
         RecoveryBegan = 60,
-        /// A recovery of the metadata is finished.
+        /// A metadata recovery finished.
         RecoveryFinished = 61,
-        /// A volume that came too late for a recovery is served.
+        /// A volume that a metadata recovery had left out was adopted, and is available again.
         VolumeAdopted = 62,
-        /// A late replica may be newer than what was recovered.
+        /// A replica that was found after a metadata recovery may be newer than the recovered ones.
         NewerReplica = 63,
-        /// An operator has given up replicas that a recovery had kept.
+        /// An operator discarded replicas that a metadata recovery had kept but not used.
         FoundDiscarded = 64,
-        /// A snapshot was taken.
+        /// A snapshot was created.
         SnapshotTaken = 140,
-        /// A snapshot was locked, or its lock was made longer.
+        /// A snapshot was locked, or its lock was extended.
         SnapshotLocked = 225,
         /// A snapshot was made public or private.
         SnapshotSet = 226,
@@ -184,21 +207,21 @@ numbered! {
         SnapshotDeleted = 141,
         /// A volume was rolled back.
         RolledBack = 142,
-        /// A new volume is a clone.
+        /// A volume was created as a clone of a snapshot.
         VolumeCloned = 143,
-        /// The origin of a clone is being copied.
+        /// Flattening of a clone started: the data of its origin snapshot is being copied.
         FlattenBegan = 144,
-        /// A clone needs its origin no more.
+        /// A clone was flattened, and no longer depends on its origin snapshot.
         Flattened = 145,
     }
 }
 
-/// Older events give way only to those of the same ring.
+/// Retention category of older events. An event is evicted only by events of the same ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EventRing {
     Credentials,
     Deletions,
-    /// Who could read which data.
+    /// Events that record who had access to which data.
     Access,
     Other,
 }
@@ -219,7 +242,7 @@ impl EventKind {
         }
     }
 
-    /// The text that programs see.
+    /// Returns the stable name of the kind, as used in the API and in JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             EventKind::VolumeCreated => "volume-created",
@@ -312,40 +335,40 @@ impl EventKind {
 }
 
 record! {
-    /// Something that has happened.
+    /// An entry of the event log.
     pub struct Event {
         /// Unix time of the proposer, in milliseconds.
         pub time_ms: u64,
-        /// What it was, for programs.
+        /// Type of the event, as determined by `details`.
         pub kind: EventKind,
-        /// Of which volume.
+        /// The affected volume.
         pub volume: Option<VolumeId>,
-        /// The volume's name then; empty for none.
+        /// The volume's name at the time of the event; empty if there is no volume.
         pub name: String,
-        /// Of which group, if it was one alone.
+        /// The affected group, if there is exactly one.
         pub group: Option<GroupIndex>,
-        /// About which device.
+        /// The affected device.
         pub device: Option<DeviceId>,
-        /// About which node, or that of the device then.
+        /// The affected node, or the device's node at the time of the event.
         pub node: Option<NodeId>,
-        /// What it was, for people.
-        pub message: String,
-        /// Why, for people; may be empty.
-        pub cause: String,
-        /// The volume's tenant.
+        /// What happened; rendered by [`Event::message`].
+        pub details: EventDetails,
+        /// Why it happened; rendered by [`Event::cause`].
+        pub cause: Option<EventCause>,
+        /// The affected tenant, or the volume's tenant.
         pub tenant: String,
-        /// Whose call caused it; `None` for the leader's own work.
+        /// The caller whose request caused the event; `None` for the leader's background work.
         pub by: Option<Caller>,
     }
 }
 
 record! {
-    /// Guests have begun to wait for long. The leader has bounded them.
+    /// Command that logs stalled guest I/O. The leader limits the number of volumes in it.
     #[derive(Default)]
     pub struct NoteWaits {
-        /// Their volumes, each with the message of its event.
+        /// The affected volumes, each with a description of its stall.
         pub volumes: BTreeMap<VolumeId, String>,
-        /// How many more there are.
+        /// Number of further affected volumes, which get no event of their own.
         pub more: u64,
         /// Unix time of the proposer, in milliseconds.
         pub time_ms: u64,
@@ -353,63 +376,89 @@ record! {
 }
 
 impl Event {
-    /// An event about nothing in particular yet.
-    pub(super) fn new(time_ms: u64, kind: EventKind, message: impl Into<String>) -> Event {
+    /// Creates an event that refers to no volume, device or node yet.
+    pub(super) fn new(time_ms: u64, details: EventDetails) -> Event {
         Event {
             time_ms,
-            kind,
+            kind: details.kind(),
             volume: None,
             name: String::new(),
             group: None,
             device: None,
             node: None,
-            message: message.into(),
-            cause: String::new(),
+            details,
+            cause: None,
             tenant: String::new(),
             by: None,
         }
     }
 
-    /// It is of this volume.
+    /// Sets the affected volume.
     pub(super) fn of_volume(mut self, id: VolumeId, name: &str) -> Event {
         (self.volume, self.name) = (Some(id), name.to_string());
         self
     }
 
-    /// It has this cause.
-    pub(super) fn with_cause(mut self, cause: impl Into<String>) -> Event {
+    /// Sets the cause.
+    pub(super) fn with_cause(mut self, cause: impl Into<Option<EventCause>>) -> Event {
         self.cause = cause.into();
         self
     }
+
+    /// Converts the event to the form in which a cluster at `level` stores it, and limits its size.
+    fn prepare_for_storage(&mut self, level: Level) {
+        // A level 1 snapshot can hold only text. If the event kept its fields in memory, a server that has loaded a
+        // snapshot would have a different state than one that has applied the log.
+        if level < EVENT_FIELDS_LEVEL {
+            *self = Event::from(&level1::Event::from(&*self));
+        }
+        let mut budget = EVENT_TEXT_BYTES_MAX;
+        self.details.truncate_strings(&mut budget);
+        budget = EVENT_TEXT_BYTES_MAX;
+        self.cause.truncate_strings(&mut budget);
+    }
 }
 
-/// A text that is not longer than what people say may be.
-fn bounded(mut text: String) -> String {
-    text.truncate(cairn_api::FreeText(&text).truncate(TEXT_BYTES_MAX * 2).0.len());
-    text
+/// Writes `events` to a snapshot, in the format of `level`.
+pub(super) fn write(out: &mut PartWriter<'_>, events: &Map<u64, Event>, level: Level) -> io::Result<()> {
+    if level >= EVENT_FIELDS_LEVEL {
+        return out.map(events);
+    }
+    out.map(&Map::from_iter(
+        events.iter().map(|(id, event)| (*id, level1::Event::from(event))),
+    ))
+}
+
+/// Reads the events of a snapshot that was written at `level`.
+pub(super) fn read(reader: &mut PartReader<'_>, level: Level) -> Result<Map<u64, Event>, StateError> {
+    if level >= EVENT_FIELDS_LEVEL {
+        return reader.map();
+    }
+    let events: Map<u64, level1::Event> = reader.map()?;
+    Ok(events.iter().map(|(id, event)| (*id, Event::from(event))).collect())
 }
 
 impl State {
     pub(super) fn note_waits(&mut self, command: &NoteWaits) -> Result<Outcome, Refusal> {
-        let event = |message: String| Event::new(command.time_ms, EventKind::GuestWaits, message);
-        for (id, message) in &command.volumes {
+        let event = |details| Event::new(command.time_ms, details);
+        for (id, report) in &command.volumes {
             if let Some(volume) = self.volumes.get(id) {
-                self.log_event(event(message.clone()).of_volume(*id, &volume.name));
+                let report = report.clone();
+                self.log_event(event(EventDetails::GuestWaits { report }).of_volume(*id, &volume.name));
             }
         }
         if command.more > 0 {
-            self.log_event(event(format!("guests of {} more volumes wait", command.more)));
+            self.log_event(event(EventDetails::MoreGuestsWait { volumes: command.more }));
         }
         Ok(Outcome::Done)
     }
 
-    /// Writes an event down. Older ones go when there are too many.
+    /// Appends an event to the log, and evicts older events if there are too many.
     pub(super) fn log_event(&mut self, mut event: Event) {
-        event.message = bounded(event.message);
-        event.cause = bounded(event.cause);
         if let Some(volume) = event.volume.and_then(|id| self.volumes.get(&id)) {
             event.tenant.clone_from(&volume.tenant);
         }
+        event.prepare_for_storage(self.feature_level);
         self.last_event += 1;
         self.events.insert(self.last_event, event);
         if self.events.len() > EVENTS_STORED_MAX {
@@ -417,12 +466,20 @@ impl State {
         }
     }
 
-    /// Cuts each ring to its size. Those who have most events in it lose their oldest.
+    /// Replaces the cause of the newest event, for a command that runs another command and knows why.
+    pub(super) fn set_last_event_cause(&mut self, cause: impl Into<Option<EventCause>>) {
+        if let Some(event) = self.events.get_mut(&self.last_event) {
+            event.cause = cause.into();
+            event.prepare_for_storage(self.feature_level);
+        }
+    }
+
+    /// Trims each ring to its size. The callers with the most events in a ring lose their oldest ones.
     fn trim_rings(&mut self) {
         let mut counts = BTreeMap::new();
         let mut rings = BTreeMap::<EventRing, Vec<_>>::new();
         for (id, event) in self.events.range(..self.first_recent_event()).rev() {
-            // What the leader does for a tenant, as by a schedule, counts for that tenant.
+            // The leader's work for a tenant, such as a scheduled snapshot, counts towards that tenant's share.
             let owner = event.by.as_ref().map(|by| &by.name).ok_or(&event.tenant);
             let count = counts.entry((event.kind.ring(), owner)).or_insert(0);
             *count += 1;
@@ -439,104 +496,77 @@ impl State {
         }
     }
 
-    /// From this id on no event is missing.
+    /// Returns the id from which on the log has no gaps.
     pub fn first_recent_event(&self) -> u64 {
         self.last_event.saturating_sub(EVENTS_KEPT as u64) + 1
     }
 
-    /// Writes down an event about a device, which [`Self::describe_device`] names.
+    /// Logs an event about a device and its node.
     pub(super) fn log_device_event(&mut self, mut event: Event, device: DeviceId) {
         event.device = Some(device);
         event.node = self.devices.get(&device).map(|device| device.node);
         self.log_event(event);
     }
 
-    /// Writes down an event about a node.
+    /// Logs an event about a node.
     pub(super) fn log_node_event(&mut self, mut event: Event, node: NodeId) {
         event.node = Some(node);
         self.log_event(event);
     }
 
-    /// A device as people know it.
-    pub(crate) fn describe_device(&self, id: &DeviceId) -> String {
-        let node = self.devices.get(id).and_then(|device| self.nodes.get(&device.node));
-        let uuid = id.uuid.to_string();
-        let short: String = uuid.chars().take(8).collect();
-        match node {
-            Some(node) => format!("device {short} of node `{}`", node.name),
-            None => format!("device {short}"),
+    /// Returns the current host and path of a device, for storing in an event.
+    pub(super) fn device_name(&self, id: &DeviceId) -> DeviceName {
+        let device = self.devices.get(id);
+        let node = device.and_then(|device| self.nodes.get(&device.node));
+        DeviceName {
+            uuid: id.uuid,
+            host: node.map(|node| node.name.clone()).unwrap_or_default(),
+            path: device
+                .map(|device| device.attributes.hardware.path.clone())
+                .unwrap_or_default(),
         }
     }
 
-    /// The events that are kept, by id: the oldest first.
+    /// Formats a device for messages, with its short id, path and host.
+    pub(crate) fn describe_device(&self, id: &DeviceId) -> String {
+        self.device_name(id).to_string()
+    }
+
+    /// Iterates over the stored events and their ids, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
         self.events.iter().map(|(id, event)| (*id, event))
     }
 
-    /// The events after this one.
+    /// Iterates over the stored events that are newer than event `id`.
     pub fn events_after(&self, id: u64) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
         let later = self.events.range((Bound::Excluded(id), Bound::Unbounded));
         later.map(|(id, event)| (*id, event))
     }
 
-    /// The id of the newest event; 0 before the first.
+    /// Returns the id of the newest event, or 0 if there is none.
     pub fn last_event(&self) -> u64 {
         self.last_event
     }
 }
 
-/// Group numbers as people write them: `0-3, 7`.
-pub(super) fn format_groups(indexes: &[GroupIndex]) -> String {
-    let mut runs: Vec<(u8, u8)> = Vec::new();
-    for index in indexes {
-        match runs.last_mut() {
-            Some((_, last)) if last.checked_add(1) == Some(index.0) => *last = index.0,
-            _ => runs.push((index.0, index.0)),
-        }
-    }
-    let word = |(first, last): &(u8, u8)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
-    let parts: Vec<String> = runs.iter().map(word).collect();
-    let noun = if indexes.len() == 1 { "group" } else { "groups" };
-    format!("{noun} {}", parts.join(", "))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn groups_are_named_in_runs() {
-        let parts =
-            |numbers: &[u8]| format_groups(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
-        assert_eq!(parts(&[4]), "group 4");
-        assert_eq!(parts(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
-    }
-
-    #[test]
-    fn a_flood_pushes_out_only_its_own_older_events() {
-        let mut state = State::default();
-        let count = EVENTS_STORED_MAX as u64 + 1;
-        for id in 1..=count {
-            let kind = if id == 1 {
-                EventKind::VolumeDeleted
-            } else {
-                EventKind::VolumeSet
-            };
-            let mut event = Event::new(id, kind, "ä".repeat(TEXT_BYTES_MAX * 3));
-            event.tenant = if (2..=101).contains(&id) { "quiet" } else { "loud" }.to_string();
-            state.log_event(event);
-        }
-        let ids: Vec<u64> = state.events().map(|(id, _)| id).collect();
-        let loud = (EVENTS_KEPT + RING_EVENTS_KEPT - 100) as u64;
-        assert_eq!(ids, Vec::from_iter((1..=101).chain(count - loud + 1..=count)));
-        assert_eq!((state.last_event(), state.events_after(count - 2).count()), (count, 2));
-        assert!(
-            state
-                .events()
-                .all(|(_, event)| event.message.len() <= TEXT_BYTES_MAX * 2)
+/// Returns sample events for the golden files: one in the format of level 1, and one for each variant if `level` stores
+/// fields.
+pub(super) fn samples(level: Level, seed: u8, facts: &mut SchemaFacts) -> Map<u64, Event> {
+    let (first_id, first) = <(u64, level1::Event)>::sample(seed, facts);
+    let mut events = vec![Event::from(&first)];
+    if level >= EVENT_FIELDS_LEVEL {
+        let base = Event::sample(seed, facts);
+        events.extend(EventDetails::samples(facts).into_iter().map(|details| Event {
+            kind: details.kind(),
+            details,
+            cause: None,
+            ..base.clone()
+        }));
+        events.extend(
+            EventCause::samples(facts)
+                .into_iter()
+                .map(|cause| base.clone().with_cause(cause)),
         );
     }
+    (first_id..).zip(events).collect()
 }

@@ -14,7 +14,7 @@ use cairn_proto::ids::{ClientId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::codec::record;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::{Outcome, Refusal, State};
 use crate::limits::{EXPORTS_MAX, EXPORTS_PER_PRINCIPAL_MAX};
 
@@ -68,7 +68,7 @@ impl Export {
 impl State {
     pub fn export(&self, name: &str) -> Result<&Export, Refusal> {
         self.exports.get(name).ok_or_else(|| {
-            let message = format!("there is no export `{name}`: `cairn export list` shows those that exist");
+            let message = format!("export `{name}` not found: see `cairn export list`");
             Refusal::new(Code::ExportNotFound, message)
         })
     }
@@ -105,8 +105,8 @@ impl State {
             return Ok(());
         }
         let message = format!(
-            "a credential may run {EXPORTS_PER_PRINCIPAL_MAX} exports, and a cluster {EXPORTS_MAX}: give each host its \
-             own credential, or use `cairn export remove`"
+            "export limit reached ({EXPORTS_PER_PRINCIPAL_MAX} per credential, {EXPORTS_MAX} per cluster): use a \
+             separate credential for each host, or remove unused exports with `cairn export remove`"
         );
         Err(Refusal::new(Code::TooMany, message))
     }
@@ -134,8 +134,11 @@ impl State {
         let old = self.exports.insert(name.clone(), export.clone());
         // Log an event only for a new export or version, so that a restart loop does not push other events out.
         if old.is_none_or(|old| old.version != export.version) {
-            let message = format!("export `{name}` has registered with version {}", export.version);
-            self.log_event(Event::new(time_ms, EventKind::ExportRegistered, message));
+            let details = EventDetails::ExportRegistered {
+                export: name,
+                version: export.version.clone(),
+            };
+            self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Done)
     }
@@ -149,8 +152,7 @@ impl State {
         self.exports.remove(name);
         self.log_event(Event::new(
             time_ms,
-            EventKind::ExportRemoved,
-            format!("export `{name}` was removed"),
+            EventDetails::ExportRemoved { export: name.clone() },
         ));
         Ok(Outcome::Done)
     }

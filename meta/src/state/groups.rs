@@ -10,7 +10,7 @@ use cairn_proto::limits::MEMBERS_MAX;
 
 use crate::limits::{CHANGES_MAX, STALE_MAX};
 use crate::state::command::{ConfigureGroups, GroupChange};
-use crate::state::events::{Event, EventKind, format_groups};
+use crate::state::events::{Event, EventCause, EventDetails, EventKind};
 use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -24,7 +24,8 @@ impl State {
             return refuse(
                 Code::StaleGeneration,
                 format!(
-                    "generation {} can't change volume `{}` any more: {} is the last one granted; attach again",
+                    "attachment generation {} of volume `{}` is stale (the current generation is {}): reattach the \
+                     volume",
                     command.generation, volume.name, volume.generation
                 ),
             );
@@ -35,7 +36,7 @@ impl State {
         if command.changes.is_empty() || indexes.len() != command.changes.len() || indexes.len() > CHANGES_MAX {
             return refuse(
                 Code::InvalidArgument,
-                format!("give 1 to {CHANGES_MAX} changes, each of another group"),
+                format!("a request must contain 1 to {CHANGES_MAX} changes, each for a different group"),
             );
         }
         if let Some(index) = indexes.iter().find(|index| index.0 >= volume.group_count()) {
@@ -43,7 +44,7 @@ impl State {
             return refuse(
                 Code::InvalidArgument,
                 format!(
-                    "volume `{}` has {count} groups, so there is no group {index}",
+                    "group {index} does not exist: volume `{}` has {count} groups",
                     volume.name
                 ),
             );
@@ -79,7 +80,10 @@ impl State {
                     .iter()
                     .find(|device| now.listed_devices().all(|named| named != *device))
             {
-                let text = format!("group {id}: nobody has chosen {device}: let one of the stale members join");
+                let text = format!(
+                    "group {id}: device {device} was not assigned to this group by the metadata servers: resync one \
+                     of the group's stale replicas instead"
+                );
                 return Err(Refusal::new(Code::Denied, text));
             }
         }
@@ -88,18 +92,20 @@ impl State {
 
     /// Logs one event per device, kind of membership change and cause, regardless of how many groups are affected.
     fn log_member_changes(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: MemberChanges) {
-        for ((kind, device, cause), indexes) in moves {
-            let text = self.describe_device(&device);
-            let groups = format_groups(&indexes);
-            let message = match kind {
-                EventKind::Ejected => format!("{text} does not count any more in {groups} of volume `{name}`"),
-                EventKind::Joining => format!("{text} is being filled for {groups} of volume `{name}`"),
-                EventKind::Admitted => format!("{text} has a full replica of {groups} of volume `{name}`"),
-                _ => format!("{text} is not being filled any more for {groups} of volume `{name}`"),
+        for ((kind, device_id, cause), groups) in moves {
+            let device = self.device_name(&device_id);
+            let group = (groups.len() == 1).then(|| groups[0]);
+            let details = match kind {
+                EventKind::Ejected => EventDetails::Ejected { device, groups },
+                EventKind::Joining => EventDetails::Joining { device, groups },
+                EventKind::Admitted => EventDetails::Admitted { device, groups },
+                _ => EventDetails::JoinEnded { device, groups },
             };
-            let mut event = Event::new(time_ms, kind, message).of_volume(id, name).with_cause(cause);
-            event.group = (indexes.len() == 1).then(|| indexes[0]);
-            self.log_device_event(event, device);
+            let mut event = Event::new(time_ms, details)
+                .of_volume(id, name)
+                .with_cause(EventCause::text(&cause));
+            event.group = group;
+            self.log_device_event(event, device_id);
         }
     }
 
@@ -132,7 +138,8 @@ impl State {
             return Err(Refusal::new(
                 Code::StaleEpoch,
                 format!(
-                    "group {id} has epoch {} by now, not {}: look at it again",
+                    "group {id} has changed (current epoch {}, requested epoch {}): reload its configuration and try \
+                     again",
                     now.epoch, change.epoch
                 ),
             ));
@@ -163,25 +170,24 @@ impl State {
         all.sort_unstable();
         all.dedup();
         if all.len() != count {
-            return refuse("a device is named twice".to_string());
+            return refuse("the same device is listed twice".to_string());
         }
         if count > MEMBERS_MAX {
-            return refuse(format!(
-                "{count} members are too many, at most {MEMBERS_MAX} are allowed"
-            ));
+            return refuse(format!("too many replicas: {count}, the limit is {MEMBERS_MAX}"));
         }
         if in_sync.is_empty() {
-            return refuse("at least one member must be in sync".to_string());
+            return refuse("at least one replica must be in sync".to_string());
         }
         if let Some(device) = in_sync.iter().find(|device| !now.has(device)) {
             return refuse(format!(
-                "{device} is neither in sync nor joining, so it can't be in sync next: let it join"
+                "the replica on device {device} cannot be marked in sync, because it is neither in sync nor joining: \
+                 resync it first"
             ));
         }
         let ejects = now.in_sync.iter().any(|device| !in_sync.contains(device));
         if ejects && in_sync.len() < volume.quorums().in_sync_min() {
             return refuse(format!(
-                "ejecting would leave {} in sync, fewer than the write quorum {}",
+                "marking the replica out of sync would leave {} in sync, fewer than the write quorum of {}",
                 in_sync.len(),
                 volume.write_quorum
             ));
@@ -190,15 +196,16 @@ impl State {
             match self.devices.get(device).map(|found| found.state) {
                 Some(_) if self.may_be_newer(id, device) && !now.has(device) => {
                     return refuse(format!(
-                        "{device} may have a newer replica: see `cairn meta recover status`"
+                        "device {device} may have a newer replica than the recovered one: see `cairn meta recover \
+                         status`"
                     ));
                 }
                 Some(DeviceState::Active) => {}
-                Some(state) => return refuse(format!("{device} can't join: it is {state:?}")),
+                Some(state) => return refuse(format!("device {device} cannot join the group: its state is {state:?}")),
                 None => {
                     return Err(Refusal::new(
                         Code::DeviceNotFound,
-                        format!("group {id}: no device {device} is registered, so it can't join"),
+                        format!("group {id}: device {device} is not registered, so it cannot join the group"),
                     ));
                 }
             }

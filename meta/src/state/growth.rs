@@ -4,11 +4,10 @@
 
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::replication::Provenance;
-use cairn_proto::units::ByteSize;
 
 use crate::limits::GROUPS_PER_DEVICE;
 use crate::state::Refusal;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Group, State, Volume};
 use crate::state::placement::{GroupPlacement, Placer};
 use crate::state::tenants::QuotaUsage;
@@ -124,12 +123,15 @@ impl State {
     pub(super) fn grow(&mut self, time_ms: u64, id: VolumeId, Growth { size_bytes, placed }: Growth) {
         let volume = self.volumes.get_mut(&id).expect("the caller has found it");
         let name = volume.name.clone();
-        let before = ByteSize(std::mem::replace(&mut volume.size_bytes, size_bytes));
+        let old_bytes = std::mem::replace(&mut volume.size_bytes, size_bytes);
         volume.revise_urgently();
         self.reindex_volume(id);
         self.add_groups(id, placed);
-        let message = format!("volume `{name}` has grown from {before} to {}", ByteSize(size_bytes));
-        self.log_event(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
+        let details = EventDetails::VolumeGrown {
+            old_bytes,
+            new_bytes: size_bytes,
+        };
+        self.log_event(Event::new(time_ms, details).of_volume(id, &name));
     }
 }
 

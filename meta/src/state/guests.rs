@@ -15,7 +15,7 @@ pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
 use super::codec::{self, fields, record};
 use super::command::VolumeRef;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventCause, EventDetails};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 
@@ -146,7 +146,7 @@ impl LostGuest {
             0 => "before the metadata was recovered".to_string(),
             then => format!("{} s ago", time_ms.saturating_sub(then) / 1000),
         };
-        format!("it lost the disk to {} {when}", self.to)
+        format!("the volume was taken over by {} {when}", self.to)
     }
 }
 
@@ -296,7 +296,9 @@ impl Guests {
             .map_or("another guest", |owner| &owner.description)
             .to_string();
         self.record_lost(claim.guest.name, LastClaim::of(claim), &owner, time_ms);
-        Verdict::Lost("it was migrated or restored, but its source has not handed the disk over to it".to_string())
+        Verdict::Lost(
+            "this guest was migrated or restored, but the source guest has not handed the volume over".to_string(),
+        )
     }
 
     /// Records a guest that only reads while another guest has the volume (D5). The reader is added to `lost`, the list
@@ -372,7 +374,10 @@ impl Volume {
     /// Fails if a guest, or a migration target that follows it, may reconnect to the volume.
     fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
-            Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.description), advice)),
+            Some(guest) => Err(self.in_use(
+                &format!("{}, which has not disconnected cleanly", guest.description),
+                advice,
+            )),
             None if self.guests.has_follower() => Err(self.in_use(FOLLOWER, advice)),
             None => Ok(()),
         }
@@ -393,7 +398,7 @@ impl Volume {
     }
 
     fn in_use(&self, by: &str, advice: &str) -> Refusal {
-        let text = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
+        let text = format!("volume `{}` is in use by {by}: stop the guest first{advice}", self.name);
         Refusal::new(Code::VolumeAttached, text)
     }
 
@@ -404,7 +409,7 @@ impl Volume {
             return Ok(());
         }
         let text = format!(
-            "another guest was granted volume `{}` since the claim: claim it again",
+            "volume `{}` was granted to another guest in the meantime: open the volume again",
             self.name
         );
         Err(Refusal::new(Code::LostDisk, text))
@@ -415,7 +420,7 @@ impl State {
     pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
         let claim = &command.claim;
         if claim.guest.description.len() > GUEST_MESSAGE_BYTES_MAX {
-            let text = format!("an export may say at most {GUEST_MESSAGE_BYTES_MAX} bytes of a guest");
+            let text = format!("the description of a guest must be at most {GUEST_MESSAGE_BYTES_MAX} bytes long");
             return Err(Refusal::new(Code::InvalidArgument, text));
         }
         if !claim.kind.is_leaving() {
@@ -425,7 +430,7 @@ impl State {
         // Deciding now would report to this export that it holds nothing, which would end its guest's I/O.
         if claim.holds && volume.unclaimed && !claim.kind.is_leaving() {
             let text = format!(
-                "the client of volume `{}` has not reported since the recovery: try again",
+                "the client of volume `{}` has not reconnected since the metadata recovery: try again later",
                 volume.name
             );
             return Err(Refusal::new(Code::Recovering, text));
@@ -444,7 +449,7 @@ impl State {
         let is_dead = command.dead == Some(volume.guests.turn);
         let mut ruling = volume.guests.decide_claim(time_ms, claim, held, is_dead);
         if let Verdict::Busy(text) = &mut ruling.verdict {
-            let advice = format!(", or take the disk from it with `cairn volume evict {}`", volume.name);
+            let advice = format!(", or evict it with `cairn volume evict {}`", volume.name);
             *text = volume.in_use(text, &advice).message;
         }
         if volume.guests.for_descriptor() != names {
@@ -456,14 +461,12 @@ impl State {
         };
         let is_taken = ruling.verdict == Verdict::Granted && !is_handed_over;
         if let Some(former) = former.filter(|former| is_taken && is_other(former)) {
-            let name = &volume.name;
-            let new = &claim.guest.description;
-            let old = &former.guest.description;
-            let message = format!("{new} has taken volume `{name}` over from {old}");
-            let event = Event::new(time_ms, EventKind::TakenOver, message).of_volume(id, name);
-            self.log_event(
-                event.with_cause("the former guest had not said goodbye: it has moved, died, or runs twice"),
-            );
+            let details = EventDetails::GuestTookOver {
+                guest: claim.guest.description.clone(),
+                previous: former.guest.description,
+            };
+            let event = Event::new(time_ms, details).of_volume(id, &volume.name);
+            self.log_event(event.with_cause(EventCause::UncleanDisconnect));
         }
         Ok(Outcome::ClaimDecided(ruling))
     }
@@ -477,17 +480,15 @@ impl State {
         // `force` does not override this check, because a holder would keep running with the old setting.
         volume.check_no_holder(None, "")?;
         if !command.force {
-            volume.check_no_guest(", or take the disk from it with --force")?;
+            volume.check_no_guest(", or evict it with --force")?;
         }
-        let loser = volume.guests.named().map(|guest| guest.description.clone());
+        let evicted_guest = volume.guests.named().map(|guest| guest.description.clone());
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
         volume.revise_urgently();
         let volume = volume.clone();
-        let now = if shared { "shared" } else { "for one guest" };
-        let lost = loser.map_or(String::new(), |loser| format!("; {loser} has lost the disk"));
-        let message = format!("volume `{}` is {now} now{lost}", volume.name);
-        self.log_event(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
+        let details = EventDetails::VolumeSharingSet { shared, evicted_guest };
+        self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }

@@ -6,7 +6,7 @@ use cairn_proto::ids::*;
 
 use crate::limits::{REPORTS_MAX, STALE_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{MoveMember, NoteDevices, ReplaceMember};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal, placement};
 
@@ -29,26 +29,20 @@ impl State {
         let (volume, now) = self.group_at(id, command.epoch, &command.cause)?;
         let group = self.replaced(id, volume, now, lost, spare)?;
         let name = volume.name.clone();
-        let (kind, message) = match spare {
-            Some(spare) => (
-                EventKind::Replaced,
-                format!(
-                    "{} takes the place of {} in group {index} of volume `{name}`",
-                    self.describe_device(&spare),
-                    self.describe_device(&lost)
-                ),
-            ),
-            None => (
-                EventKind::Released,
-                format!(
-                    "the replica of group {index} of volume `{name}` on {} is not needed any more",
-                    self.describe_device(&lost)
-                ),
-            ),
+        let details = match spare {
+            Some(spare) => EventDetails::Replaced {
+                group: index,
+                lost: self.device_name(&lost),
+                spare: self.device_name(&spare),
+            },
+            None => EventDetails::Released {
+                group: index,
+                device: self.device_name(&lost),
+            },
         };
-        let mut event = Event::new(time_ms, kind, message)
+        let mut event = Event::new(time_ms, details)
             .of_volume(volume_id, &name)
-            .with_cause(&command.cause);
+            .with_cause(EventCause::text(&command.cause));
         event.group = Some(index);
         self.log_device_event(event, lost);
         self.put_group(id, group.clone());
@@ -61,20 +55,21 @@ impl State {
         if cause.len() > TEXT_BYTES_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("a cause has at most {TEXT_BYTES_MAX} bytes"),
+                format!("the reason must be at most {TEXT_BYTES_MAX} bytes long"),
             ));
         }
         let (Some(volume), Some(now)) = (self.volumes.get(&id.volume), self.groups.get(&id)) else {
             return Err(Refusal::new(
                 Code::VolumeNotFound,
-                format!("there is no group {id} any more"),
+                format!("group {id} no longer exists"),
             ));
         };
         if now.epoch != epoch {
             return Err(Refusal::new(
                 Code::StaleEpoch,
                 format!(
-                    "group {id} has epoch {} by now, not {epoch}: look at it again",
+                    "group {id} has changed (current epoch {}, requested epoch {epoch}): reload its configuration \
+                     and try again",
                     now.epoch
                 ),
             ));
@@ -94,7 +89,7 @@ impl State {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         if !now.joining.contains(&lost) && !now.stale.contains(&lost) {
             return refuse(format!(
-                "{lost} is neither joining nor stale, so nobody can take its place"
+                "the replica on device {lost} cannot be replaced, because it is neither joining nor stale"
             ));
         }
         let mut next = now.clone();
@@ -116,7 +111,9 @@ impl State {
         let Some(spare) = spare else {
             let named = next.in_sync.len() + next.joining.len() + next.stale.len();
             if is_kept || named < usize::from(volume.replicas) {
-                return refuse(format!("without {lost} it would have too few members: name a spare"));
+                return refuse(format!(
+                    "removing device {lost} would leave too few replicas: specify a replacement device"
+                ));
             }
             return Ok(next);
         };
@@ -140,23 +137,30 @@ impl State {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         match self.devices.get(&spare) {
             Some(device) if device.state == DeviceState::Active && !device.lost_writes => {}
-            Some(_) => return refuse(format!("{spare} can't be a spare: it has failed, or was replaced")),
+            Some(_) => {
+                return refuse(format!(
+                    "device {spare} cannot take the replica: it has failed or was replaced"
+                ));
+            }
             None => {
                 return Err(Refusal::new(
                     Code::DeviceNotFound,
-                    format!("group {id}: no device {spare} is registered, so it can't be a spare"),
+                    format!("group {id}: device {spare} is not registered, so it cannot take the replica"),
                 ));
             }
         }
         if now.listed_devices().any(|device| *device == spare) {
-            return refuse(format!("{spare} is named already, so it can't be a spare"));
+            return refuse(format!(
+                "device {spare} cannot take the replica: it is already in the group"
+            ));
         }
         if without.stale.len() >= STALE_MAX {
-            return refuse(format!("it has {STALE_MAX} stale members already"));
+            return refuse(format!("the group has reached the limit of {STALE_MAX} stale replicas"));
         }
         if !placement::is_apart(self, id, without, lost, spare) {
             return refuse(format!(
-                "{spare} stands too close to another member: the replicas of the volume stand on distinct {}s",
+                "device {spare} is in the same failure domain as another replica: the volume's replicas must be on \
+                 distinct {}s",
                 self.spread_of(volume).as_str()
             ));
         }
@@ -180,10 +184,10 @@ impl State {
         let (volume, now) = self.group_at(id, command.epoch, &command.cause)?;
         let refuse = |why: &str| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         if !now.in_sync.contains(&from) {
-            return refuse("only a member in sync can give its place to another");
+            return refuse("only an in-sync replica can be moved to another device");
         }
         if now.in_sync.len() < usize::from(volume.replicas) || now.moving.is_some() {
-            return refuse("it lacks a replica, or one is being moved already");
+            return refuse("cannot move a replica while the group is degraded or another move is in progress");
         }
         let mut next = now.clone();
         next.in_sync.retain(|device| *device != from);
@@ -199,13 +203,15 @@ impl State {
             purpose: command.purpose,
         });
         let name = volume.name.clone();
-        let message = format!(
-            "the replica of group {index} of volume `{name}` on {} moves to {}",
-            self.describe_device(&from),
-            self.describe_device(&to)
-        );
-        let event = Event::new(time_ms, EventKind::Moving, message);
-        let mut event = event.of_volume(volume_id, &name).with_cause(&command.cause);
+        let details = EventDetails::Moving {
+            group: index,
+            from: self.device_name(&from),
+            to: self.device_name(&to),
+        };
+        let event = Event::new(time_ms, details);
+        let mut event = event
+            .of_volume(volume_id, &name)
+            .with_cause(EventCause::text(&command.cause));
         event.group = Some(index);
         self.log_device_event(event, to);
         self.put_group(id, next.clone());
@@ -218,7 +224,10 @@ impl State {
         if command.devices.len() > REPORTS_MAX || command.devices.iter().any(|note| is_long(&note.cause)) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("at most {REPORTS_MAX} devices at a time, with causes of at most {TEXT_BYTES_MAX} bytes"),
+                format!(
+                    "a request can contain at most {REPORTS_MAX} devices, each with a reason of at most \
+                     {TEXT_BYTES_MAX} bytes"
+                ),
             ));
         }
         for note in &command.devices {
@@ -230,12 +239,12 @@ impl State {
                 continue;
             }
             device.unresponsive = note.silent;
-            let device_label = self.describe_device(&note.id);
-            let (kind, message) = match note.silent {
-                true => (EventKind::DeviceDown, format!("{device_label} is down")),
-                false => (EventKind::DeviceBack, format!("{device_label} is back")),
+            let device = self.device_name(&note.id);
+            let details = match note.silent {
+                true => EventDetails::DeviceDown { device },
+                false => EventDetails::DeviceBack { device },
             };
-            let event = Event::new(time_ms, kind, message).with_cause(&note.cause);
+            let event = Event::new(time_ms, details).with_cause(EventCause::text(&note.cause));
             self.log_device_event(event, note.id);
         }
         Ok(Outcome::Done)

@@ -267,7 +267,7 @@ fn silence_and_return_are_written_down_once() {
         (noted[0].1.kind, noted[0].1.device),
         (EventKind::DeviceDown, Some(device(1)))
     );
-    assert_eq!(noted[0].1.message, "device 01010101 of node `n1` is down");
+    assert_eq!(noted[0].1.message(), "device 01010101 of node `n1` is down");
     fixture
         .apply(node("n1", [""; 3], vec![registration(device(1))]))
         .unwrap();
@@ -312,15 +312,15 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
         .0
         .events()
         .filter(|(_, event)| event.name == "v")
-        .map(|(_, event)| (event.kind.as_str(), event.cause.clone()))
+        .map(|(_, event)| (event.kind.as_str(), event.cause()))
         .collect();
     let expected = [
         ("volume-created", ""),
         ("attached", ""),
-        ("taken-over", "by force"),
+        ("taken-over", "the attachment was forced"),
         (
             "repair-worker-began",
-            "the client that had attached it no longer answers",
+            "the previously attached client is not responding",
         ),
         ("repair-worker-done", ""),
     ];
@@ -352,8 +352,8 @@ fn a_device_that_leaves_many_groups_of_a_volume_makes_one_event() {
     let noted: Vec<_> = fixture.0.events_after(before).map(|(_, event)| event).collect();
     assert_eq!(noted.len(), 1, "and the repetition none");
     let words = format!("groups 0-{} of volume `v`", count - 1);
-    assert!(noted[0].message.contains(&words), "{}", noted[0].message);
-    assert_eq!((noted[0].cause.as_str(), noted[0].group), ("slow", None));
+    assert!(noted[0].message().contains(&words), "{}", noted[0].message());
+    assert_eq!((noted[0].cause().as_str(), noted[0].group), ("slow", None));
 }
 
 #[test]

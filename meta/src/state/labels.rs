@@ -10,7 +10,7 @@ use cairn_proto::ids::VolumeId;
 use super::backups::{METADATA_ID, check_store_name};
 use super::codec::record;
 use super::command::VolumeRef;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::map::Set;
 use super::model::{State, Volume};
 use super::principals::check_name;
@@ -159,7 +159,10 @@ impl State {
         if let Some(id) = self.names.get(name) {
             return Err(Refusal::new(
                 Code::NameTaken,
-                format!("there is a volume `{name}` already (id {id}): choose another name, or delete that one first"),
+                format!(
+                    "volume `{name}` already exists (id {id}): choose another name, or delete the existing volume \
+                     first"
+                ),
             ));
         }
         match self.not_served(&VolumeRef::Name(name.to_string())) {
@@ -182,8 +185,10 @@ impl State {
                 .sum::<u32>()
         };
         if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
-            let message =
-                format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
+            let message = format!(
+                "the schedules of a volume can keep at most {SCHEDULE_KEEP_MAX} snapshots in total: reduce the \
+                     number to keep"
+            );
             return Err(Refusal::new(Code::TooMany, message));
         }
         let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
@@ -198,36 +203,45 @@ impl State {
         let mut events = Vec::new();
         if let Some(profile) = command.profile.as_ref().filter(|name| **name != old.profile) {
             self.assign_profile(id, &mut new, profile)?;
-            let message = if profile.is_empty() {
-                "has no profile now".to_string()
-            } else {
-                format!("has profile `{profile}` now")
-            };
-            events.push((EventKind::VolumeSet, message));
+            events.push(match profile.is_empty() {
+                true => EventDetails::VolumeProfileCleared,
+                false => EventDetails::VolumeProfileSet {
+                    profile: profile.clone(),
+                },
+            });
         }
         if new.name != old.name {
             check_volume_name(&new.name, &new.tenant)?;
             self.check_name_is_free(&new.name)?;
             new.named = (self.incarnation, self.last_event);
             old.check_may_rename(command.force)?;
-            events.push((EventKind::VolumeRenamed, format!("was renamed to `{}`", new.name)));
+            events.push(EventDetails::VolumeRenamed {
+                old_name: old.name.clone(),
+            });
         }
         if new.waits_when_full != old.waits_when_full {
-            let now = if new.waits_when_full { "wait" } else { "error" };
-            events.push((EventKind::VolumeSet, format!("has `on_full = {now}` now")));
+            events.push(EventDetails::VolumeOnFullSet {
+                waits: new.waits_when_full,
+            });
         }
         if !events.is_empty() {
             new.revise_urgently();
         }
-        for (differs, what) in [
-            (new.attributes.labels != old.attributes.labels, "other labels"),
+        for (differs, details) in [
+            (
+                new.attributes.labels != old.attributes.labels,
+                EventDetails::VolumeLabelsSet,
+            ),
             (
                 new.attributes.description != old.attributes.description,
-                "another description",
+                EventDetails::VolumeDescriptionSet,
             ),
-            (new.attributes.schedules != old.attributes.schedules, "other schedules"),
+            (
+                new.attributes.schedules != old.attributes.schedules,
+                EventDetails::VolumeSchedulesSet,
+            ),
         ] {
-            events.extend(differs.then(|| (EventKind::VolumeSet, format!("has {what} now"))));
+            events.extend(differs.then_some(details));
         }
         let has_other_floor = new.qos.floor() != old.qos.floor();
         let old_name = old.name.clone();
@@ -237,13 +251,8 @@ impl State {
         if has_other_floor {
             self.reindex_volume(id);
         }
-        for (kind, message) in events {
-            let name = if kind == EventKind::VolumeRenamed {
-                &old_name
-            } else {
-                &new.name
-            };
-            self.log_event(Event::new(time_ms, kind, format!("volume `{name}` {message}")).of_volume(id, &new.name));
+        for details in events {
+            self.log_event(Event::new(time_ms, details).of_volume(id, &new.name));
         }
         if let Some(growth) = growth {
             self.grow(time_ms, id, growth);
@@ -256,14 +265,14 @@ impl State {
 
     pub(super) fn change_schedules(&mut self, time_ms: u64, command: &ChangeSchedules) -> Result<Outcome, Refusal> {
         let new = edited(self.label_schedules(), &command.schedules);
-        check_count(new.len(), LABEL_SCHEDULES_MAX, "schedules on labels")?;
+        check_count(new.len(), LABEL_SCHEDULES_MAX, "label schedules")?;
         for (name, on) in &new {
             if !on.is_of_metadata() {
                 check_label(&on.key, &on.value)?;
             } else if on.schedule.store.is_none() {
                 return Err(Refusal::new(
                     Code::InvalidArgument,
-                    "the metadata has no snapshots: say --to STORE",
+                    "the cluster metadata can only be backed up, not snapshotted: specify --to STORE",
                 ));
             }
             on.schedule.check(name)?;
@@ -274,12 +283,17 @@ impl State {
             .iter()
             .filter(|(name, edit)| old.get(*name) != edit.as_ref())
         {
-            let message = match edit {
-                Some(on) if on.is_of_metadata() => format!("schedule `{name}` was set for the metadata"),
-                Some(on) => format!("schedule `{name}` was set for the label {}={}", on.key, on.value),
-                None => format!("schedule `{name}` was removed"),
+            let schedule = name.clone();
+            let details = match edit {
+                Some(on) if on.is_of_metadata() => EventDetails::MetadataScheduleSet { schedule },
+                Some(on) => EventDetails::LabelScheduleSet {
+                    schedule,
+                    key: on.key.clone(),
+                    value: on.value.clone(),
+                },
+                None => EventDetails::ScheduleRemoved { schedule },
             };
-            self.log_event(Event::new(time_ms, EventKind::SettingChanged, message));
+            self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Done)
     }
@@ -295,7 +309,7 @@ impl Volume {
         if force {
             return Ok(());
         }
-        self.check_unused(", or say --force and give its old name to no volume while that guest runs")
+        self.check_unused(", or use --force and do not reuse the old volume name while that guest is running")
     }
 }
 
@@ -308,7 +322,7 @@ impl VolumeAttributes {
         };
         check_labels(&new.labels)?;
         check_text(&new.description, "a description", DESCRIPTION_BYTES_MAX)?;
-        check_count(new.schedules.len(), VOLUME_SCHEDULES_MAX, "schedules on a volume")?;
+        check_count(new.schedules.len(), VOLUME_SCHEDULES_MAX, "schedules per volume")?;
         new.schedules
             .iter()
             .try_for_each(|(name, schedule)| schedule.check(name))?;
@@ -334,8 +348,8 @@ impl Schedule {
         self.lock_ms.map_or(Ok(()), super::history::check_lock_length)?;
         if self.max_snapshots() > self.keep.max(SCHEDULE_KEEP_MAX) {
             let message = format!(
-                "schedule `{name}` would have {} locked snapshots, and {SCHEDULE_KEEP_MAX} are allowed: take \
-                 them less often, or lock them for less time",
+                "schedule `{name}` would keep {} locked snapshots, but the limit is {SCHEDULE_KEEP_MAX}: use a \
+                 longer interval or a shorter lock duration",
                 self.max_snapshots()
             );
             return Err(Refusal::new(Code::InvalidArgument, message));
@@ -351,7 +365,7 @@ impl Schedule {
         if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=most).contains(&self.keep) {
             return Ok(());
         }
-        let message = format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {most} {what}");
+        let message = format!("schedule `{name}` must have an interval of 1m to 366d and keep 1 to {most} {what}");
         Err(Refusal::new(Code::InvalidArgument, message))
     }
 }
@@ -366,7 +380,7 @@ fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
     if !is_name(&key.replace('/', "."), LABEL_KEY_BYTES_MAX) {
         return check_name(key, "label", LABEL_KEY_BYTES_MAX);
     }
-    check_text(value, "the value of a label", TEXT_BYTES_MAX)
+    check_text(value, "a label value", TEXT_BYTES_MAX)
 }
 
 /// Checks that `text` has at most `bytes_max` bytes and no control characters, which would let a tenant manipulate an
@@ -375,7 +389,7 @@ pub(super) fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(),
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         return Ok(());
     }
-    let message = format!("write {what} in one line of at most {bytes_max} bytes, without control characters");
+    let message = format!("{what} must be a single line of at most {bytes_max} bytes, without control characters");
     Err(Refusal::new(Code::InvalidArgument, message))
 }
 

@@ -5,7 +5,7 @@ use cairn_api::Code;
 use crate::limits::META_MEMBERS_MAX;
 use crate::state::command::{AddMember, RemoveMember, UpdateMember};
 use crate::state::devices::is_address;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Member, State};
 use crate::state::restarts::Server;
 use crate::state::{Outcome, Refusal};
@@ -20,7 +20,7 @@ impl State {
         let refuse = |why: String| Err(Refusal::new(Code::InvalidMember, why));
         if !is_address(&command.address) {
             return refuse(format!(
-                "`{}` is not an address: write host:port",
+                "`{}` is not a valid address: use host:port",
                 command.address.escape_debug()
             ));
         }
@@ -32,19 +32,19 @@ impl State {
                 return Ok(());
             }
             return refuse(format!(
-                "the cluster knows metadata server {id} at {} with another directory or address: join with an id above \
-                 {highest}; if server {id} has lost its log, first run `cairn meta remove {id}`",
+                "metadata server {id} is already registered at {} with a different data directory or address: join \
+                 with an id above {highest}; if server {id} has lost its Raft log, first run `cairn meta remove {id}`",
                 known.address
             ));
         }
         if id == 0 || self.was_member(id) {
             return refuse(format!(
-                "id {id} was used before, and a member that was removed can't come back: choose an id above {highest}"
+                "metadata server id {id} was used before and cannot be reused: choose an id above {highest}"
             ));
         }
         if self.members.len() >= META_MEMBERS_MAX {
             return refuse(format!(
-                "there are {META_MEMBERS_MAX} metadata servers, and that is the limit"
+                "the cluster has reached the limit of {META_MEMBERS_MAX} metadata servers"
             ));
         }
         Ok(())
@@ -57,10 +57,9 @@ impl State {
             directory: command.directory,
         };
         let id = command.id;
-        let address = &command.address;
         if self.members.insert(id, member).is_none() {
-            let message = format!("metadata server {id} at {address} was added");
-            self.log_event(Event::new(time_ms, EventKind::MemberAdded, message));
+            let address = command.address.clone();
+            self.log_event(Event::new(time_ms, EventDetails::MemberAdded { id, address }));
         }
         Ok(Outcome::Done)
     }
@@ -74,13 +73,13 @@ impl State {
         if !self.members.contains_key(&id) && !self.was_member(id) {
             return Err(Refusal::new(
                 Code::InvalidMember,
-                format!("there never was a metadata server {id}"),
+                format!("metadata server {id} not found: it was never a member of this cluster"),
             ));
         }
         if self.members.len() == 1 && self.members.contains_key(&id) {
             return Err(Refusal::new(
                 Code::InvalidMember,
-                format!("metadata server {id} is the only one: add another one before it is removed"),
+                format!("cannot remove metadata server {id}, because it is the only one: add another server first"),
             ));
         }
         Ok(())
@@ -92,8 +91,11 @@ impl State {
             self.former_members.push(command.id);
             self.upgrade.members.remove(&command.id);
             self.upgrade.reserved.remove(&Server::Meta(command.id));
-            let message = format!("metadata server {} at {} was removed", command.id, member.address);
-            self.log_event(Event::new(time_ms, EventKind::MemberRemoved, message));
+            let details = EventDetails::MemberRemoved {
+                id: command.id,
+                address: member.address,
+            };
+            self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Done)
     }
@@ -117,14 +119,15 @@ impl State {
         let Some(member) = self.members.get_mut(&command.id) else {
             return Err(Refusal::new(
                 Code::InvalidMember,
-                format!("there is no metadata server {}", command.id),
+                format!("metadata server {} not found", command.id),
             ));
         };
         if member.directory != 0 && member.directory != command.directory {
             return Err(Refusal::new(
                 Code::InvalidMember,
                 format!(
-                    "metadata server {} has lost its directory: remove it, and add a new one with another id",
+                    "metadata server {} has lost its data directory: remove the server, and add a new one with a \
+                     different id",
                     command.id
                 ),
             ));

@@ -141,7 +141,7 @@ impl State {
         if self.cluster.is_none() && !matches!(logged.command, Command::InitCluster(_) | Command::UpdateMember(_)) {
             return Err(Refusal::new(
                 Code::NotReady,
-                "the cluster is just being initialised: try again",
+                "the cluster is still being initialised: try again shortly",
             ));
         }
         let time_ms = logged.time_ms;
@@ -280,7 +280,10 @@ impl State {
         let fail = |what: String| Err(what);
         let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
         if self.names.len() != named {
-            return fail(format!("{} names for {named} volumes", self.names.len()));
+            return fail(format!(
+                "the name index has {} entries for {named} volumes",
+                self.names.len()
+            ));
         }
         let mut groups = 0;
         for (id, volume) in &self.volumes {
@@ -290,7 +293,7 @@ impl State {
                 || self.is_undecided(*id)
             {
                 return fail(format!(
-                    "volume {id} `{}` is not reachable by its name and id",
+                    "volume {id} `{}` cannot be looked up by its name and id",
                     volume.name
                 ));
             }
@@ -300,7 +303,7 @@ impl State {
                 .is_some_and(|holder| holder.generation != volume.generation)
             {
                 return fail(format!(
-                    "volume {id} is held under another generation than the last one"
+                    "volume {id} is attached with a generation other than its latest"
                 ));
             }
             let count = self.groups_of(*id).count();
@@ -311,33 +314,37 @@ impl State {
             groups += count;
         }
         if groups != self.groups.len() {
-            return fail("a group has no volume".to_string());
+            return fail("a replica group belongs to no volume".to_string());
         }
         let oldest = self.events.keys().next().copied();
         let has_gap = oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1);
         if has_gap && self.events.range(self.first_recent_event()..).count() != crate::limits::EVENTS_KEPT {
-            return fail("the newest events have a gap".to_string());
+            return fail("the recent events have a gap in their ids".to_string());
         }
         for (id, group) in self.groups() {
             let quorum = usize::from(self.volumes[&id.volume].write_quorum);
             if group.in_sync.is_empty() || group.epoch.0 == 0 {
-                return fail(format!("group {id} has no in-sync member"));
+                return fail(format!("group {id} has no in-sync replica"));
             }
             if group.in_sync.iter().any(|member| group.joining.contains(member)) {
-                return fail(format!("a member of group {id} is in sync and joining"));
+                return fail(format!("a replica of group {id} is both in sync and joining"));
             }
             if group.in_sync.len() >= quorum && !group.rescue.is_empty() {
-                return fail(format!("group {id} has a quorum and a rescue set"));
+                return fail(format!(
+                    "group {id} has a write quorum, but still lists replicas for restoring one"
+                ));
             }
             let members = group.in_sync.len() + group.joining.len() + group.stale.len();
             if members < usize::from(self.volumes[&id.volume].replicas) {
                 return fail(format!(
-                    "group {id} has {members} members, and nobody will be the missing one"
+                    "group {id} has only {members} replicas, and no device is assigned to the missing one"
                 ));
             }
             let is_filled = |device: &DeviceId| group.joining.contains(device) || group.stale.contains(device);
             if !group.rebuilding.iter().all(is_filled) {
-                return fail(format!("group {id} rebuilds on a device that is not to be filled"));
+                return fail(format!(
+                    "group {id} is rebuilding on a device that is neither joining nor stale"
+                ));
             }
             let has_surplus = group.in_sync.len() > usize::from(self.volumes[&id.volume].replicas);
             let is_taken = |device: &DeviceId| has_surplus && group.in_sync.contains(device);
@@ -345,10 +352,12 @@ impl State {
                 group.in_sync.contains(&moving.from) && (is_filled(&moving.to) || is_taken(&moving.to))
             };
             if !group.moving.as_ref().is_none_or(is_open) {
-                return fail(format!("group {id} moves a replica that is none, or to nobody"));
+                return fail(format!(
+                    "group {id} has a replica move with an invalid source or target"
+                ));
             }
             if let Some(device) = group.listed_devices().find(|device| !self.devices.contains_key(device)) {
-                return fail(format!("group {id} names the unknown device {device}"));
+                return fail(format!("group {id} refers to unknown device {device}"));
             }
         }
         Ok(())

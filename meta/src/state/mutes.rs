@@ -10,11 +10,10 @@
 use std::collections::BTreeMap;
 
 use cairn_api::Code;
-use cairn_proto::units::utc;
 
 use crate::limits::{MUTE_MS, MUTES_MAX, TEXT_BYTES_MAX};
 use crate::state::codec::record;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::labels::check_text;
 use crate::state::{Outcome, Refusal, State};
 
@@ -84,18 +83,23 @@ impl State {
         let refuse = |message: &str| Err(Refusal::new(Code::InvalidArgument, message));
         check_text(&why, "the reason", TEXT_BYTES_MAX)?;
         if why.trim().is_empty() {
-            return refuse("say why, for the next operator");
+            return refuse("a reason is required to mute a health problem");
         }
         if !MUTE_MS.contains(&duration_ms) {
-            return refuse("mute it for 1 s to 366 days");
+            return refuse("the mute duration must be between 1 s and 366 days");
         }
         if self.settings.mutes.len() >= MUTES_MAX && !self.settings.mutes.contains_key(&key) {
             return refuse(&format!(
-                "there are {MUTES_MAX} mutes already: end one, or mute the code without a subject"
+                "the limit of {MUTES_MAX} muted health problems is reached: unmute one, or mute the problem code \
+                 without a subject"
             ));
         }
         let until_ms = time_ms.saturating_add(duration_ms);
-        let message = format!("`{}` is muted until {}: {why}", name(&key), utc(until_ms));
+        let details = EventDetails::ProblemMuted {
+            problem: name(&key),
+            until_ms,
+            reason: why.clone(),
+        };
         self.settings.mutes.insert(
             key,
             Mute {
@@ -105,7 +109,7 @@ impl State {
                 extents,
             },
         );
-        self.log_event(Event::new(time_ms, EventKind::ProblemMuted, message));
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 
@@ -113,12 +117,15 @@ impl State {
         let name = name(&command.key);
         let mute = self.settings.mutes.get(&command.key);
         if mute.is_none_or(|mute| command.until_ms.is_some_and(|until_ms| until_ms != mute.until_ms)) {
-            let message = format!("`{name}` is not muted: `cairn health list` shows the mutes");
+            let message = format!("health problem `{name}` is not muted: `cairn health list` shows the muted problems");
             return Err(Refusal::new(Code::InvalidArgument, message));
         }
         self.settings.mutes.remove(&command.key);
-        let message = format!("`{name}` is no longer muted: {}", command.cause);
-        self.log_event(Event::new(time_ms, EventKind::MuteEnded, message));
+        let details = EventDetails::MuteEnded {
+            problem: name,
+            reason: command.cause.clone(),
+        };
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 }

@@ -12,7 +12,7 @@ use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{DeviceRegistration, RegisterNode};
 use crate::state::devices::incarnation_range;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Device, DeviceState, Drain, Node};
 use crate::state::outage::Outage;
 use crate::state::profiles::Medium;
@@ -139,7 +139,7 @@ impl State {
     /// `node-not-found`.
     pub fn node(&self, id: NodeId) -> Result<&Node, Refusal> {
         self.nodes.get(&id).ok_or_else(|| {
-            let text = format!("there is no storage node with the id {id}: `cairn node list` shows those that exist");
+            let text = format!("storage node with id {id} not found: see `cairn node list`");
             Refusal::new(Code::NodeNotFound, text)
         })
     }
@@ -150,7 +150,7 @@ impl State {
     /// `device-not-found`.
     pub fn device(&self, id: &DeviceId) -> Result<&Device, Refusal> {
         self.devices.get(id).ok_or_else(|| {
-            let text = format!("there is no device {id}: `cairn device list` shows those that exist");
+            let text = format!("device {id} not found: see `cairn device list`");
             Refusal::new(Code::DeviceNotFound, text)
         })
     }
@@ -172,8 +172,7 @@ impl State {
         }
         self.nodes.remove(&id);
         self.upgrade.reserved.remove(&Server::Node(id));
-        let message = format!("storage node `{name}` was removed, with its devices");
-        self.log_node_event(Event::new(time_ms, EventKind::NodeRemoved, message), id);
+        self.log_node_event(Event::new(time_ms, EventDetails::NodeRemoved { node: name }), id);
         Ok(Outcome::Done)
     }
 
@@ -193,8 +192,8 @@ impl State {
                 device.retire(DeviceState::Removed, time_ms);
             }
         });
-        let message = format!("{} was removed", self.describe_device(&id));
-        self.log_device_event(Event::new(time_ms, EventKind::DeviceRemoved, message), id);
+        let device = self.device_name(&id);
+        self.log_device_event(Event::new(time_ms, EventDetails::DeviceRemoved { device }), id);
         Ok(Outcome::Done)
     }
 
@@ -211,7 +210,8 @@ impl State {
     pub(super) fn refuse_removed_node(&self, command: &RegisterNode) -> Outcome {
         let refuse = |device: &DeviceRegistration| {
             let text = format!(
-                "an operator has removed device {}: stop this node, or give it a blank device",
+                "device {} was removed from the cluster by an operator: stop this node, or configure it with a blank \
+                 device",
                 device.id
             );
             DeviceOutcome {
@@ -240,8 +240,8 @@ impl State {
             count => format!(" and {count} more"),
         };
         let text = format!(
-            "volume `{}`{others} would stop without it: wait until the other nodes are back and out of maintenance, \
-             drain this one, or say --force",
+            "volume `{}`{others} would become unavailable without this node: wait until the other nodes are online \
+             and out of maintenance, drain this node, or use --force",
             self.volumes[first].name
         );
         Err(Refusal::new(Code::WouldStop, text))
@@ -251,12 +251,13 @@ impl State {
         let id = command.node;
         let name = self.node(command.node)?.name.clone();
         if command.duration_ms == 0 {
-            self.end_maintenance(time_ms, id, "an operator wants it");
+            self.end_maintenance(time_ms, id, EventCause::Operator);
             return Ok(Outcome::Done);
         }
         if command.duration_ms > MAINTENANCE_MS_MAX {
             let days = MAINTENANCE_MS_MAX / 86_400_000;
-            let text = format!("maintenance lasts at most {days} days: drain a node that stays away for longer");
+            let text =
+                format!("maintenance can last at most {days} days: drain the node if it will be offline for longer");
             return Err(Refusal::new(Code::InvalidArgument, text));
         }
         // The leader's check before proposing is not enough:
@@ -270,24 +271,23 @@ impl State {
         }
         let node = self.nodes.get_mut(&id).expect("it was just there");
         node.maintenance_until_ms = Some(time_ms.saturating_add(command.duration_ms));
-        let message = format!(
-            "storage node `{name}` is in maintenance for {} s",
-            command.duration_ms / 1000
-        );
-        self.log_node_event(Event::new(time_ms, EventKind::MaintenanceBegan, message), id);
+        let details = EventDetails::MaintenanceBegan {
+            node: name,
+            duration_ms: command.duration_ms,
+        };
+        self.log_node_event(Event::new(time_ms, details), id);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn end_maintenance(&mut self, time_ms: u64, id: NodeId, cause: &str) {
+    pub(super) fn end_maintenance(&mut self, time_ms: u64, id: NodeId, cause: EventCause) {
         self.upgrade.reserved.remove(&Server::Node(id));
         if let Some(node) = self.nodes.get_mut(&id)
             && node.maintenance_until_ms.take().is_some()
         {
-            let message = format!("the maintenance of storage node `{}` has ended", node.name);
-            self.log_node_event(
-                Event::new(time_ms, EventKind::MaintenanceEnded, message).with_cause(cause),
-                id,
-            );
+            let details = EventDetails::MaintenanceEnded {
+                node: node.name.clone(),
+            };
+            self.log_node_event(Event::new(time_ms, details).with_cause(cause), id);
         }
     }
 
@@ -321,7 +321,7 @@ impl State {
         let (nodes, devices) = self.expired(command.now_ms);
         self.upgrade.reserved.retain(|_, it| it.until_ms > command.now_ms);
         for id in nodes {
-            self.end_maintenance(time_ms, id, "its time is over");
+            self.end_maintenance(time_ms, id, EventCause::MaintenanceExpired);
         }
         for id in devices {
             self.devices.remove(&id);
@@ -344,7 +344,8 @@ fn check_empty(copies: usize, drain: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let text = format!(
-        "it still has replicas ({copies}): run `cairn {drain}`, and wait until `cairn status` says that it holds nothing"
+        "cannot remove a node or device that still has replicas ({copies}): run `cairn {drain}`, and wait until \
+         `cairn status` shows that the drain is complete"
     );
     Err(Refusal::new(Code::HoldsReplicas, text))
 }

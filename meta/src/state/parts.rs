@@ -51,7 +51,9 @@ impl<'a> PartWriter<'a> {
 
     fn end_part(&mut self) -> io::Result<()> {
         if self.part.len() > PART_BYTES_MAX {
-            return Err(io::Error::other("a record of the state is too large to be read again"));
+            return Err(io::Error::other(
+                "a metadata record exceeds the maximum size that can be read back",
+            ));
         }
         self.checksum.update(&self.part);
         self.out.write_all(&(self.part.len() as u32).to_le_bytes())?;

@@ -310,25 +310,25 @@ impl<'a> Placer<'a> {
                     .floor_refusal(name, self.floor_iops, device, self.state.floors_on(device));
             }
             let message = format!(
-                "a volume with {replicas} replicas needs {replicas} {rule}, and {all} have room ({obstacles}): add \
-                 devices, or delete what is not needed"
+                "a volume with {replicas} replicas needs {replicas} {rule}, but only {all} have enough free space \
+                 ({obstacles}): add devices, or delete unneeded volumes or snapshots"
             );
             return Refusal::new(Code::NoSpace, message);
         }
         let message = match all < replicas.into() {
             true => format!(
-                "a volume with {replicas} replicas needs {replicas} {rule}, and there are {all} ({obstacles}): add or \
-                 start storage nodes, or ask for fewer replicas{}",
+                "a volume with {replicas} replicas needs {replicas} {rule}, but the cluster has {all} ({obstacles}): \
+                 add or start storage nodes, or request fewer replicas{}",
                 if obstacles.counts.contains_key(&Obstacle::Medium) {
-                    "; `cairn device set --help` tells how to correct a medium"
+                    "; see `cairn device set --help` to correct a device's medium"
                 } else {
                     ""
                 }
             ),
             false => format!(
-                "a volume with {replicas} replicas needs {write_quorum} working devices on distinct {place}s to be \
-                 written, and has {present} ({} more do not answer, or have failed): start the storage nodes that \
-                 `cairn status` names",
+                "a volume with {replicas} replicas needs {write_quorum} working devices on distinct {place}s to \
+                 accept writes, but has {present} ({} more are unreachable or have failed): start the storage nodes \
+                 that `cairn status` reports as down",
                 all - present
             ),
         };

@@ -11,7 +11,7 @@ use crate::limits::{
 };
 use crate::state::codec::record;
 use crate::state::devices::incarnation_range;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Device, DeviceState, State};
 use crate::state::{Outcome, Refusal, is_name};
 
@@ -162,7 +162,7 @@ impl State {
     pub fn principal(&self, name: &str) -> Result<&Principal, Refusal> {
         check_name(name, "credential", PRINCIPAL_NAME_BYTES_MAX)?;
         self.principals.get(name).ok_or_else(|| {
-            let text = format!("there is no credential `{name}`: `cairn access list` shows those that exist");
+            let text = format!("credential `{name}` not found: see `cairn access list`");
             Refusal::new(Code::PrincipalNotFound, text)
         })
     }
@@ -182,13 +182,15 @@ impl State {
             }
             Some(_) if !command.replace => {
                 let text = format!(
-                    "there is a credential `{name}` already: `cairn access rotate {name}` renews it, and --replace \
-                     revokes it at once"
+                    "credential `{name}` already exists: renew it with `cairn access rotate {name}`, or use \
+                     --replace to revoke it immediately and create a new one"
                 );
                 return Err(Refusal::new(Code::NameTaken, text));
             }
             None if self.principals.len() >= PRINCIPALS_MAX => {
-                let text = format!("the cluster has {PRINCIPALS_MAX} credentials, which is the limit: revoke some");
+                let text = format!(
+                    "the cluster has reached the limit of {PRINCIPALS_MAX} credentials: revoke unused credentials"
+                );
                 return Err(Refusal::new(Code::TooMany, text));
             }
             _ => self.check_new_key(*key)?,
@@ -206,8 +208,12 @@ impl State {
         };
         self.principals.insert(name.clone(), principal.clone());
         self.note_refreshed(*key);
-        let message = format!("credential `{name}` ({key}) was created with role {}", profile.roles);
-        self.log_event(Event::new(time_ms, EventKind::PrincipalCreated, message));
+        let details = EventDetails::PrincipalCreated {
+            credential: name.clone(),
+            key: *key,
+            roles: profile.roles,
+        };
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Principal(principal))
     }
 
@@ -249,8 +255,11 @@ impl State {
         };
         self.principals.insert(name.clone(), principal.clone());
         self.note_refreshed(*key);
-        let message = format!("credential `{name}` has the new key {key}");
-        self.log_event(Event::new(time_ms, EventKind::PrincipalRotated, message));
+        let details = EventDetails::PrincipalRotated {
+            credential: name.clone(),
+            key: *key,
+        };
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Principal(principal))
     }
 
@@ -268,8 +277,11 @@ impl State {
             self.check_room_to_revoke(1)?;
             self.revoked.push(old);
             self.principals.insert(name.clone(), principal.clone());
-            let message = format!("the old key {old} of credential `{name}` was revoked");
-            self.log_event(Event::new(time_ms, EventKind::RotationFinished, message));
+            let details = EventDetails::RotationFinished {
+                credential: name.clone(),
+                old_key: old,
+            };
+            self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Principal(principal))
     }
@@ -278,20 +290,21 @@ impl State {
         let name = &command.name;
         let principal = self.revoke_and_remove(time_ms, name, command.force, &command.unresponsive)?;
         let mut failed = Vec::new();
-        let cause = format!("credential `{name}` was revoked");
+        let cause = EventCause::CredentialRevoked {
+            credential: name.clone(),
+        };
         for id in Vec::from_iter(self.lookup().devices_by_principal.of(name).copied()) {
             let device = self.devices.get_mut(&id).expect("it was just found");
             if device.state == DeviceState::Active {
-                (device.state, device.problem) = (DeviceState::Failed, cause.clone());
+                (device.state, device.problem) = (DeviceState::Failed, cause.to_string());
                 failed.push(id);
             }
         }
         for id in failed {
-            let message = format!("{} counts as failed", self.describe_device(&id));
-            self.log_device_event(
-                Event::new(time_ms, EventKind::DeviceFailed, message).with_cause(&cause),
-                id,
-            );
+            let details = EventDetails::DeviceRevoked {
+                device: self.device_name(&id),
+            };
+            self.log_device_event(Event::new(time_ms, details).with_cause(cause.clone()), id);
         }
         Ok(Outcome::Principal(principal))
     }
@@ -330,13 +343,17 @@ impl State {
             self.exports.remove(&export);
         }
         let volumes = Vec::from_iter(self.lookup().volumes_by_holder.of(name).copied());
-        let held = volumes.len();
+        let detached = volumes.len() as u64;
         for id in volumes {
             let volume = self.volumes.get_mut(&id).expect("it was just found");
             (volume.holder, volume.replicas_equal, volume.holder_revoked) = (None, false, true);
         }
-        let message = format!("credential `{name}` ({key}) was revoked; volumes that it held: {held}");
-        self.log_event(Event::new(time_ms, EventKind::PrincipalRevoked, message));
+        let details = EventDetails::PrincipalRevoked {
+            credential: name.to_string(),
+            key,
+            detached,
+        };
+        self.log_event(Event::new(time_ms, details));
     }
 
     /// Fails if some group could not acknowledge writes without the devices of principal `name`.
@@ -356,7 +373,8 @@ impl State {
             };
             if group.in_sync.iter().filter(stays).count() < usize::from(needed) {
                 let text = format!(
-                    "volume `{}` would stop without the devices of `{name}`: drain their node first, or say --force",
+                    "volume `{}` would become unavailable without the devices that use credential `{name}`: drain \
+                     their node first, or use --force",
                     volume.name
                 );
                 return Err(Refusal::new(Code::NotEnoughDevices, text));
@@ -368,7 +386,8 @@ impl State {
     pub(super) fn assign_device(&mut self, time_ms: u64, command: &AssignDevice) -> Result<Outcome, Refusal> {
         let AssignDevice { device: uuid, name } = command;
         if !self.principal(name)?.profile.roles.has(Role::Node) {
-            let text = format!("`{name}` does not have role node: name the credential of the device's new host");
+            let text =
+                format!("credential `{name}` does not have role node: specify the credential of the device's new host");
             return Err(Refusal::new(Code::InvalidArgument, text));
         }
         let mut last = None;
@@ -376,10 +395,13 @@ impl State {
             device.principal.clone_from(name);
             last = Some(*id);
         });
-        let text = format!("there is no device {uuid}: `cairn node show` lists the devices of a node");
+        let text = format!("device {uuid} not found: `cairn node show` lists the devices of a node");
         let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, text))?;
-        let message = format!("{} was assigned to `{name}`", self.describe_device(&id));
-        self.log_device_event(Event::new(time_ms, EventKind::DeviceAssigned, message), id);
+        let details = EventDetails::DeviceAssigned {
+            device: self.device_name(&id),
+            credential: name.clone(),
+        };
+        self.log_device_event(Event::new(time_ms, details), id);
         Ok(Outcome::Done)
     }
 
@@ -398,8 +420,9 @@ impl State {
             return Ok(());
         }
         let text = format!(
-            "the list of revoked keys has {} of {REVOKED_KEYS_MAX} entries, and the last {REVOCATIONS_RESERVED} are \
-             kept for `cairn access revoke`: `cairn access rotate-root` empties the list",
+            "the key revocation list is nearly full ({} of {REVOKED_KEYS_MAX} entries, the last \
+             {REVOCATIONS_RESERVED} are reserved for `cairn access revoke`): run `cairn access rotate-root` to empty \
+             it",
             self.revoked.len()
         );
         Err(Refusal::new(Code::TooMany, text))
@@ -412,8 +435,8 @@ pub(super) fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(),
         return Ok(());
     }
     let text = format!(
-        "`{}` can't name a {what}: use 1 to {bytes_max} letters, digits, `-`, `_`, `.`, and begin with \
-         a letter or a digit",
+        "`{}` is not a valid {what} name: use 1 to {bytes_max} letters, digits, `-`, `_`, `.`, and begin with a \
+         letter or a digit",
         name.escape_debug().take(40).collect::<String>()
     );
     Err(Refusal::new(Code::InvalidName, text))
@@ -430,29 +453,34 @@ fn check_profile(profile: &PrincipalProfile, lifetime_ms: Option<u64>) -> Result
     let has_any = |wanted: &[Role]| wanted.iter().any(|role| roles.has(*role));
     let is_host = |host: &String| is_name(host, TEXT_BYTES_MAX) || host.parse::<std::net::IpAddr>().is_ok();
     if !has_any(&Role::ALL) {
-        return refuse("a credential needs a role: say --role");
+        return refuse("a credential needs a role: specify --role");
     }
     if tenants.len().max(volumes.len()).max(hosts.len()) > PRINCIPAL_LIST_MAX {
         return refuse(&format!(
-            "name at most {PRINCIPAL_LIST_MAX} tenants, volumes and hosts each"
+            "a credential can list at most {PRINCIPAL_LIST_MAX} each of tenants, volumes and hosts"
         ));
     }
     if !hosts.iter().all(is_host) || hosts.iter().map(String::len).sum::<usize>() > TEXT_BYTES_MAX {
         return refuse(&format!(
-            "give hosts as DNS names or IP addresses, at most {TEXT_BYTES_MAX} bytes in all"
+            "hosts must be DNS names or IP addresses, at most {TEXT_BYTES_MAX} bytes in total"
         ));
     }
     if roles.has(Role::Guest) && *roles != Roles::of(&[Role::Guest]) {
-        return refuse("a guest can have no other role: create two credentials");
+        return refuse("role guest cannot be combined with other roles: create two credentials");
     }
     if roles.has(Role::Guest) == volumes.is_empty() {
-        return refuse("--role guest and --volume go together: give both, or limit other roles with --tenant");
+        return refuse(
+            "--role guest and --volume must be used together: specify both, or restrict other roles with --tenant",
+        );
     }
     if !tenants.is_empty() && has_any(&[Role::Operator, Role::Meta, Role::Mover, Role::Guest]) {
-        return refuse("tenants can't limit the roles operator, meta, mover and guest: leave --tenant out");
+        return refuse("the roles operator, meta, mover and guest cannot be restricted to tenants: omit --tenant");
     }
     if lifetime_ms.is_some() && has_any(&[Role::Meta, Role::Node, Role::Hypervisor]) {
-        return refuse("the roles meta, node and hypervisor never expire, or disks would stop: leave --expires out");
+        return refuse(
+            "credentials with role meta, node or hypervisor cannot expire, because that would stop volume I/O: omit \
+             --expires",
+        );
     }
     tenants
         .iter()

@@ -20,7 +20,7 @@ use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::qos::Qos;
 
 use super::codec::{numbered, record};
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::labels::{Edits, check_labels, edited};
 use super::model::{Device, Spread, State, Volume};
 use super::placement::{Obstacles, PlacementRule};
@@ -151,7 +151,7 @@ impl State {
     pub fn profile(&self, name: &str) -> Result<&Profile, Refusal> {
         self.settings.profiles.get(name).ok_or_else(|| {
             let name = String::from_iter(name.escape_debug().take(PROFILE_NAME_BYTES_MAX));
-            let text = format!("there is no profile `{name}`: `cairn profile list` shows those that exist");
+            let text = format!("profile `{name}` not found: see `cairn profile list`");
             Refusal::new(Code::ProfileNotFound, text)
         })
     }
@@ -219,7 +219,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         if old.is_none() && self.settings.profiles.len() >= PROFILES_MAX {
-            let text = format!("the cluster has {PROFILES_MAX} profiles, and that is the limit: delete one");
+            let text =
+                format!("the cluster has reached the limit of {PROFILES_MAX} profiles: delete an unused profile");
             return Err(Refusal::new(Code::TooMany, text));
         }
         let replicas = self
@@ -227,13 +228,16 @@ impl State {
             .map(|(replicas, _)| replicas)
             .fold(profile.replicas, u8::max);
         self.check_fit(name, profile, profile.medium, replicas)?;
-        let message = format!("profile `{name}` was {}", old.map_or("created", |_| "changed"));
+        let details = EventDetails::ProfileSet {
+            profile: name.clone(),
+            is_new: old.is_none(),
+        };
         let insert = |state: &mut State| drop(state.settings.profiles.insert(name.clone(), profile.clone()));
         match old.map(|it| it.qos).unwrap_or_default() == profile.qos {
             true => insert(self),
             false => self.change_defaults(|volume| volume.profile == *name, insert)?,
         }
-        self.log_event(Event::new(time_ms, EventKind::ProfileChanged, message));
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 
@@ -241,14 +245,16 @@ impl State {
         self.profile(name)?;
         if let count @ 1.. = self.volumes_in_profile(name) {
             let text = format!(
-                "volumes have profile `{name}` ({count}, the trash included): run `cairn volume set NAME --no-profile` \
-                 for each, or delete and purge them"
+                "profile `{name}` is still used by volumes ({count}, including the trash): run `cairn volume set \
+                 NAME --no-profile` for each, or delete and purge them"
             );
             return Err(Refusal::new(Code::ProfileInUse, text));
         }
         self.settings.profiles.remove(name);
-        let message = format!("profile `{name}` was deleted");
-        self.log_event(Event::new(time_ms, EventKind::ProfileChanged, message));
+        let details = EventDetails::ProfileDeleted {
+            profile: name.to_string(),
+        };
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 
@@ -260,8 +266,8 @@ impl State {
             let profile = self.profile(name)?;
             if (profile.replicas, profile.write_quorum) != (volume.replicas, volume.write_quorum) {
                 let text = format!(
-                    "profile `{name}` has {} replicas and a write quorum of {}, and a volume keeps its {} and {}: run \
-                     `cairn volume copy {} NEW --profile {name}`",
+                    "profile `{name}` has {} replicas and a write quorum of {}, but the volume's replica count ({}) \
+                     and write quorum ({}) cannot be changed: run `cairn volume copy {} NEW --profile {name}`",
                     profile.replicas, profile.write_quorum, volume.replicas, volume.write_quorum, volume.name
                 );
                 return Err(Refusal::new(Code::InvalidArgument, text));
@@ -292,7 +298,7 @@ impl State {
             }
         }
         let text = format!(
-            "profile `{name}` needs {replicas} {rule}, and there are {most} ({obstacles}): add devices, or see \
+            "profile `{name}` needs {replicas} {rule}, but the cluster has {most} ({obstacles}): add devices, or see \
              `cairn node set --help` and `cairn device set --help`"
         );
         Err(Refusal::new(Code::NotEnoughDevices, text))
@@ -304,7 +310,7 @@ impl State {
             .device(&id)
             .map(|device| (device.weight(), device.medium(), device.iops()))?;
         if let Some(weight) = command.weight.filter(|weight| *weight > WEIGHT_MAX) {
-            let text = format!("a device can't have the weight {weight}: give 0 to {WEIGHT_MAX}");
+            let text = format!("invalid device weight {weight}: must be 0 to {WEIGHT_MAX}");
             return Err(Refusal::new(Code::InvalidArgument, text));
         }
         let device = self.devices.get_mut(&id).expect("it was just there");
@@ -315,10 +321,13 @@ impl State {
         let medium = device.medium();
         let iops = device.iops();
         if (weight, medium, iops) != before {
-            let device = self.describe_device(&id);
-            let medium = medium.map_or("unknown", Medium::as_str);
-            let message = format!("{device} has the weight {weight}, the medium {medium} and {iops} IOPS now");
-            self.log_device_event(Event::new(time_ms, EventKind::DeviceSet, message), id);
+            let details = EventDetails::DeviceSet {
+                device: self.device_name(&id),
+                weight,
+                medium,
+                iops,
+            };
+            self.log_device_event(Event::new(time_ms, details), id);
         }
         Ok(Outcome::Done)
     }
@@ -328,9 +337,11 @@ impl State {
         let labels = edited(&node.labels, &command.labels);
         check_labels(&labels)?;
         if labels != node.labels {
-            let message = format!("storage node `{}` has other labels now", node.name);
+            let details = EventDetails::NodeLabelsSet {
+                node: node.name.clone(),
+            };
             self.nodes.get_mut(&command.node).expect("it was just there").labels = labels;
-            self.log_node_event(Event::new(time_ms, EventKind::NodeSet, message), command.node);
+            self.log_node_event(Event::new(time_ms, details), command.node);
         }
         Ok(Outcome::Done)
     }

@@ -13,7 +13,7 @@ use cairn_proto::qos::{Qos, Rate, Rates, Share};
 
 use super::codec::{fields, record};
 use super::command::VolumeRef;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventCause, EventDetails};
 use super::model::{Device, State, Volume};
 use super::{Outcome, Refusal};
 use crate::limits::{ASSUMED_IOPS, FLOORS_PERCENT, INHERIT_PAGE};
@@ -138,9 +138,9 @@ impl State {
         let device = self.describe_device(id);
         let max = self.devices[id].floors_max();
         let message = format!(
-            "volume `{name}` can't have a floor of {floor} IOPS: {device} does {} IOPS, floors may take {max} of \
-             them, and other volumes have {taken}, the trash included. Ask for at most {}, lower other floors, or \
-             add devices",
+            "cannot guarantee volume `{name}` a floor of {floor} IOPS: {device} delivers {} IOPS, of which {max} can \
+             be reserved, and other volumes (including the trash) have reserved {taken}. Request at most {}, lower \
+             other floors, or add devices",
             self.devices[id].iops(),
             max.saturating_sub(taken)
         );
@@ -158,8 +158,10 @@ impl State {
         if new != volume.qos {
             self.check_floor(id, new)?;
             self.put_qos(id, new, Volume::revise_urgently);
-            let message = format!("volume `{name}` has these limits now: {}", new.effective());
-            self.log_event(Event::new(time_ms, EventKind::VolumeLimited, message).of_volume(id, &name));
+            let details = EventDetails::VolumeLimited {
+                limits: new.effective(),
+            };
+            self.log_event(Event::new(time_ms, details).of_volume(id, &name));
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
@@ -201,8 +203,10 @@ impl State {
         if self.settings.inherit_from == Some(command.from) {
             let refused = self.inherit_from(command.from);
             if let Some((_, first)) = refused.first() {
-                let message = format!("volumes that keep their old floor: {}", refused.len());
-                self.log_event(Event::new(time_ms, EventKind::FloorRefused, message).with_cause(first.message.clone()));
+                let details = EventDetails::FloorRefused {
+                    volumes: refused.len() as u64,
+                };
+                self.log_event(Event::new(time_ms, details).with_cause(EventCause::text(&first.message)));
             }
         }
         Ok(Outcome::Done)
@@ -375,6 +379,9 @@ mod tests {
             [1200, 1201].map(|id| effective(&fixture, id)),
             [share(5, 9), share(0, 9)]
         );
-        assert_eq!(fixture.0.events[&fixture.0.last_event].kind, EventKind::FloorRefused);
+        assert_eq!(
+            fixture.0.events[&fixture.0.last_event].kind,
+            crate::state::events::EventKind::FloorRefused
+        );
     }
 }

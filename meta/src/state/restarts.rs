@@ -8,7 +8,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use super::codec::{self, record};
-use super::events::{Event, EventKind};
+use super::events::{Event, EventCause, EventDetails};
 use super::outage::Outage;
 use super::upgrade::ProcessRef;
 use super::{Outcome, Refusal, State};
@@ -108,7 +108,7 @@ impl State {
             return Ok(());
         };
         must_wait(format!(
-            "{who} has not restarted yet (if it won't: `cairn upgrade wait {who} --cancel`)"
+            "{who} has not restarted yet (to cancel its restart, run `cairn upgrade wait {who} --cancel`)"
         ))
     }
 
@@ -153,7 +153,7 @@ impl State {
                 true => "it has too few replicas (see --allow-pause)",
                 false => "another replica is down, in maintenance, or not known to be in sync yet",
             };
-            return must_wait(format!("volume `{}` would pause: {why}", self.volumes[&id].name));
+            return must_wait(format!("I/O on volume `{}` would pause: {why}", self.volumes[&id].name));
         }
         Ok(())
     }
@@ -167,12 +167,11 @@ impl State {
         let until_ms = time_ms.saturating_add(command.duration_ms);
         for &server in &command.servers {
             self.upgrade.reserved.insert(server, Reservation { token, until_ms });
-            let message = format!(
-                "{} may restart within {} s",
-                self.process_ref(server),
-                command.duration_ms / 1000
-            );
-            let mut event = Event::new(time_ms, EventKind::RestartReserved, message);
+            let details = EventDetails::RestartReserved {
+                process: self.process_ref(server).to_string(),
+                duration_ms: command.duration_ms,
+            };
+            let mut event = Event::new(time_ms, details);
             if let Server::Node(id) = server
                 && let Some(node) = self.nodes.get_mut(&id)
             {
@@ -192,7 +191,7 @@ impl State {
                     .node(*id)
                     .is_ok_and(|it| it.maintenance_until_ms == Some(reservation.until_ms))
             {
-                self.end_maintenance(time_ms, *id, "its restart was cancelled");
+                self.end_maintenance(time_ms, *id, EventCause::RestartCancelled);
             }
         }
         Ok(Outcome::Done)

@@ -7,7 +7,7 @@ use cairn_trust::limits::FORMER_ROOTS_MAX;
 use cairn_trust::{Role, RootStep};
 
 use crate::state::codec::record;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::principals::Principal;
 use crate::state::{Outcome, Refusal, State};
 
@@ -129,13 +129,18 @@ impl State {
         match &self.root.change {
             Some(change) if change.roots.new == *new => return Ok(Outcome::Done),
             Some(change) if change.number() == 2 => {
-                return refuse("a new root signs already: run `cairn access rotate-root --finish` first");
+                return refuse(
+                    "a root key rotation is already in progress, and the new key is in use: run `cairn access \
+                     rotate-root --finish` first",
+                );
             }
             _ if old == new || former.contains(old) || former.contains(new) => {
-                return refuse("that root was used before: generate a new one");
+                return refuse("this root key was used before: generate a new one");
             }
             _ if former.len() >= FORMER_ROOTS_MAX => {
-                return refuse("the root was replaced too often: move the volumes to a new cluster");
+                return refuse(
+                    "the cluster has reached the limit of root key rotations: move the volumes to a new cluster",
+                );
             }
             _ => {}
         }
@@ -145,7 +150,9 @@ impl State {
         });
         self.begin_step(
             time_ms,
-            format!("step 1 of 3: everybody learns the new root {}", new.fingerprint()),
+            EventDetails::RootAnnounced {
+                new_root: new.fingerprint(),
+            },
         )
     }
 
@@ -157,7 +164,7 @@ impl State {
         };
         let Some(void) = change.revoked_before else {
             change.revoked_before = Some(self.revoked.len() as u32);
-            return self.begin_step(time_ms, "step 2 of 3: the new root signs".to_string());
+            return self.begin_step(time_ms, EventDetails::RootSwitched);
         };
         let old = change.roots.old;
         self.root.change = None;
@@ -176,13 +183,15 @@ impl State {
         self.root.revoked_dropped += void;
         self.begin_step(
             time_ms,
-            format!("step 3 of 3: the old root {} counts no more", old.fingerprint()),
+            EventDetails::RootRetired {
+                old_root: old.fingerprint(),
+            },
         )
     }
 
-    fn begin_step(&mut self, time_ms: u64, message: String) -> Result<Outcome, Refusal> {
+    fn begin_step(&mut self, time_ms: u64, details: EventDetails) -> Result<Outcome, Refusal> {
         self.refreshed.clear();
-        self.log_event(Event::new(time_ms, EventKind::RootRotated, message));
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 

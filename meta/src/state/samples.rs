@@ -58,7 +58,10 @@ pub fn state(level: Level, facts: &mut SchemaFacts) -> State {
     }
     fill! { cluster incarnation recovery last_volume last_node deletions releases former_members principals revoked }
     fill! { root refreshed volumes devices nodes exports settings usage_days tenants backups lock_clock_ms members }
-    fill! { last_event events upgrade versions }
+    fill! { last_event }
+    seed += 1;
+    state.events = super::events::samples(level, seed, facts);
+    fill! { upgrade versions }
     state
 }
 

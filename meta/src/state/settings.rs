@@ -9,7 +9,7 @@ use crate::limits::{
     REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, SLOW_AFTER_MS, SLOW_AFTER_MS_RANGE, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX,
 };
 use crate::state::codec::record;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::labels::LabelSchedule;
 use crate::state::profiles::Profile;
 use crate::state::{Outcome, Refusal, State};
@@ -107,7 +107,8 @@ impl State {
     }
 
     pub(super) fn change_settings(&mut self, time_ms: u64, command: &ChangeSettings) -> Result<Outcome, Refusal> {
-        let (mut new, mut messages) = (self.settings.clone(), Vec::new());
+        let mut new = self.settings.clone();
+        let mut events = Vec::new();
         for (name, setting, wanted, allowed) in [
             (
                 "rebuild-after",
@@ -146,14 +147,16 @@ impl State {
             if !allowed.contains(&after) {
                 let least = allowed.start() / 1000;
                 let most = allowed.end() / 86_400_000;
-                let text = format!("{name} can't be {after} ms: give {least} s to {most} days");
+                let text =
+                    format!("invalid value {after} ms for setting {name}: must be between {least} s and {most} days");
                 return Err(Refusal::new(Code::InvalidArgument, text));
             }
-            let span = |ms: u64| match (name, ms) {
-                ("finish-upgrade-after", 0) => "never".to_string(),
-                _ => format!("{} s", ms / 1000),
-            };
-            messages.push(format!("{name} was changed from {} to {}", span(*setting), span(after)));
+            let unless_never = |ms: u64| (ms > 0 || name != "finish-upgrade-after").then_some(ms);
+            events.push(EventDetails::DurationSet {
+                setting: name.to_string(),
+                old_ms: unless_never(*setting),
+                new_ms: unless_never(after),
+            });
             *setting = after;
         }
         if let Some(percent) = command.overcommit_percent.filter(|it| *it != new.overcommit_percent) {
@@ -161,13 +164,13 @@ impl State {
             let allowed = OVERCOMMIT_PERCENT_RANGE;
             if !allowed.contains(&percent) {
                 let text = format!(
-                    "give overcommit a factor of {} to {}",
+                    "the overcommit factor must be between {} and {}",
                     factor(allowed.start()),
                     factor(allowed.end())
                 );
                 return Err(Refusal::new(Code::InvalidArgument, text));
             }
-            messages.push(format!("overcommit is {} now", factor(&percent)));
+            events.push(EventDetails::OvercommitSet { percent });
             new.overcommit_percent = percent;
         }
         for (name, setting, wanted, text) in [
@@ -191,7 +194,10 @@ impl State {
             ),
         ] {
             if let Some(after) = wanted.filter(|after| after != setting) {
-                messages.push(format!("{name} is {} now", text[usize::from(after)]));
+                events.push(EventDetails::SwitchSet {
+                    setting: name.to_string(),
+                    value: text[usize::from(after)].to_string(),
+                });
                 *setting = after;
             }
         }
@@ -200,8 +206,8 @@ impl State {
             self.upgrade.ready_ms = None;
         }
         self.settings = new;
-        for message in messages {
-            self.log_event(Event::new(time_ms, EventKind::SettingChanged, message));
+        for details in events {
+            self.log_event(Event::new(time_ms, details));
         }
         Ok(Outcome::Done)
     }

@@ -9,6 +9,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::level::{FEATURE_LEVEL, Level, LevelError};
 
 use crate::state::backups::BackupState;
+use crate::state::events;
 use crate::state::index::Groups;
 use crate::state::model::State;
 use crate::state::parts::{PartReader, PartWriter};
@@ -24,26 +25,29 @@ pub const STATE_FORMAT: u16 = 3;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StateError {
     /// The input does not start with the expected magic bytes.
-    #[error("this is not the state of a metadata server")]
+    #[error("the data is not a Cairn metadata snapshot")]
     NotAState,
     /// The input has a different format version, given here, than this program reads.
-    #[error("the state has format {0}, this version reads {STATE_FORMAT}: run the version that wrote it")]
+    #[error(
+        "the metadata snapshot has format {0}, but this version reads format {STATE_FORMAT}: run the version that \
+         wrote it"
+    )]
     Format(u16),
     /// The state was written at a feature level (a cluster-wide format version) for which this program is too old or
     /// too new.
     #[error("{0}")]
     Level(#[from] LevelError),
     /// A checksum in the serialised state does not match its data.
-    #[error("the state is damaged: its checksum does not match")]
+    #[error("the metadata snapshot is corrupt: checksum mismatch")]
     Checksum,
     /// The input is truncated or cannot be decoded.
-    #[error("the state is damaged: {0}")]
+    #[error("the metadata snapshot is corrupt: {0}")]
     Damaged(#[from] DecodeError),
     /// The decoded state violates an invariant.
-    #[error("the state contradicts itself: {0}")]
+    #[error("the metadata snapshot is inconsistent: {0}")]
     Inconsistent(String),
     /// Reading the input failed with an I/O error.
-    #[error("the state can't be read: {0}")]
+    #[error("cannot read the metadata snapshot: {0}")]
     Io(String),
 }
 
@@ -111,7 +115,7 @@ impl State {
         out.record(&self.lock_clock_ms)?;
         out.record(&self.members)?;
         out.record(&self.last_event)?;
-        out.map(&self.events)?;
+        events::write(&mut out, &self.events, self.feature_level)?;
         if self.feature_level >= HISTORY_LEVEL {
             out.record(&self.versions)?;
         }
@@ -157,7 +161,7 @@ impl State {
             lock_clock_ms: reader.record()?,
             members: reader.record()?,
             last_event: reader.record()?,
-            events: reader.map()?,
+            events: events::read(&mut reader, feature_level)?,
             ..State::default()
         };
         if feature_level >= HISTORY_LEVEL {
@@ -165,7 +169,7 @@ impl State {
         }
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {
-            return Err(StateError::Inconsistent(format!("group {id} has no volume")));
+            return Err(StateError::Inconsistent(format!("group {id} belongs to no volume")));
         }
         state.reindex();
         state.check_invariants().map_err(StateError::Inconsistent)?;

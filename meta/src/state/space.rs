@@ -170,9 +170,9 @@ impl State {
         }
         let needed = after.promised_bytes.div_ceil(allowed.into()).saturating_mul(100);
         let message = format!(
-            "the replicas of all volumes would be promised {}, more than {} times the {} of the devices: add {} of \
-             devices, raise the limit with `cairn setting set overcommit FACTOR`, or create, clone or resize with \
-             --force",
+            "overcommit limit exceeded: the replicas of all volumes would total {} of provisioned space, more than \
+             {} times the device capacity of {}: add {} of devices, raise the limit with `cairn setting set \
+             overcommit FACTOR`, or create, clone or resize with --force",
             ByteSize(after.promised_bytes),
             f64::from(allowed) / 100.0,
             ByteSize(after.capacity_bytes),

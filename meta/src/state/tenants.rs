@@ -15,7 +15,7 @@ use cairn_proto::qos::Qos;
 use cairn_proto::units::ByteSize;
 
 use super::codec::record;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::map::Map;
 use super::model::{State, Volume};
 use super::principals::check_name;
@@ -192,7 +192,7 @@ impl State {
             };
             let [quota, has, more] = [quota, has, more].map(say);
             let message = format!(
-                "tenant `{name}` has a quota of {quota} {flag}, has {has}, and asks for {more} more: {}",
+                "tenant `{name}` would exceed its quota of {quota} {flag} (current: {has}, requested: {more} more): {}",
                 quota_advice(name, flag)
             );
             Err(Refusal::new(Code::QuotaExceeded, message))
@@ -264,22 +264,26 @@ impl State {
             return Ok(Outcome::Done);
         }
         if command.create && old.is_some() {
-            let message = format!("there is a tenant `{name}` already: change it with `cairn tenant set {name}`");
+            let message = format!("tenant `{name}` already exists: change it with `cairn tenant set {name}`");
             return Err(Refusal::new(Code::NameTaken, message));
         }
         if command.create && self.tenants.len() >= TENANTS_MAX {
-            let message = format!("the cluster has {TENANTS_MAX} tenants, and that is the limit: delete one");
+            let message =
+                format!("the cluster has reached the limit of {TENANTS_MAX} tenants: delete an unused tenant");
             return Err(Refusal::new(Code::TooMany, message));
         }
-        let done = old.map_or("created", |_| "changed");
-        let message = format!("was {done} (quotas: {}; limits: {})", new.quotas, new.qos);
+        let details = EventDetails::TenantSet {
+            is_new: old.is_none(),
+            quotas: new.quotas,
+            limits: new.qos,
+        };
         let has_other_limits = old.is_some_and(|old| old.qos != new.qos);
         let insert = |state: &mut State| drop(state.tenants.insert(name.clone(), new));
         match has_other_limits {
             true => self.change_defaults(|volume| volume.tenant == *name, insert)?,
             false => insert(self),
         }
-        self.log_tenant_event(time_ms, EventKind::TenantChanged, name, &message);
+        self.log_tenant_event(time_ms, name, details);
         Ok(Outcome::Done)
     }
 
@@ -291,16 +295,19 @@ impl State {
         self.check_not_recovering()?;
         self.tenant(name)?;
         if let count @ 1.. = self.quota_usage(name).volumes {
-            let message = format!("tenant `{name}` has volumes ({count}, the trash included): delete and purge them");
+            let message = format!(
+                "tenant `{name}` still has volumes ({count}, including the trash): delete and purge them first"
+            );
             return Err(Refusal::new(Code::TenantInUse, message));
         }
         // A leftover credential would give access to the volumes of a future tenant with the same name.
         if let Some((user, _)) = self.principals.iter().find(|(_, it)| it.profile.tenants.contains(name)) {
-            let message = format!("the credential `{user}` names tenant `{name}`: revoke or replace it first");
+            let message =
+                format!("credential `{user}` still refers to tenant `{name}`: revoke or replace the credential first");
             return Err(Refusal::new(Code::TenantInUse, message));
         }
         self.tenants.remove(name);
-        self.log_tenant_event(time_ms, EventKind::TenantChanged, name, "was deleted");
+        self.log_tenant_event(time_ms, name, EventDetails::TenantDeleted);
         Ok(Outcome::Done)
     }
 
@@ -309,18 +316,25 @@ impl State {
         let tenant = self.tenants.get_mut(name).ok_or_else(|| no_tenant(name))?;
         let is_full = tenant.quotas.is_filled_by(command.used_bytes);
         if std::mem::replace(&mut tenant.is_full, is_full) != is_full {
-            let (kind, effect) = match is_full {
-                true => (EventKind::TenantFull, "devices refuse its new data"),
-                false => (EventKind::TenantHasRoom, "it can write new data again"),
+            let used_bytes = command.used_bytes;
+            let quota_bytes = tenant.quotas.used_bytes.unwrap_or(0);
+            let details = match is_full {
+                true => EventDetails::TenantFull {
+                    used_bytes,
+                    quota_bytes,
+                },
+                false => EventDetails::TenantHasRoom {
+                    used_bytes,
+                    quota_bytes,
+                },
             };
-            let [used, quota] = [command.used_bytes, tenant.quotas.used_bytes.unwrap_or(0)].map(ByteSize);
-            self.log_tenant_event(time_ms, kind, name, &format!("uses {used} of {quota}: {effect}"));
+            self.log_tenant_event(time_ms, name, details);
         }
         Ok(Outcome::Done)
     }
 
-    fn log_tenant_event(&mut self, time_ms: u64, kind: EventKind, name: &str, message: &str) {
-        let mut event = Event::new(time_ms, kind, format!("tenant `{name}` {message}"));
+    fn log_tenant_event(&mut self, time_ms: u64, name: &str, details: EventDetails) {
+        let mut event = Event::new(time_ms, details);
         event.tenant = name.to_string();
         self.log_event(event);
     }
@@ -331,14 +345,17 @@ impl Tenant {
     pub(crate) fn full_message(&self, name: &str) -> String {
         let quota = ByteSize(self.quotas.used_bytes.unwrap_or(0));
         format!(
-            "tenant `{name}` has used all of its quota of {quota}, and can write no new data: {}",
+            "tenant `{name}` has reached its space quota of {quota} and cannot write new data: {}",
             quota_advice(name, "used")
         )
     }
 }
 
 fn quota_advice(tenant: &str, flag: &str) -> String {
-    format!("delete something and purge the trash, or ask an operator for `cairn tenant set {tenant} --{flag} QUOTA`")
+    format!(
+        "delete volumes or snapshots and purge the trash, or ask an operator to run `cairn tenant set {tenant} \
+         --{flag} QUOTA`"
+    )
 }
 
 fn size(bytes: u128) -> String {
@@ -347,7 +364,7 @@ fn size(bytes: u128) -> String {
 
 pub fn no_tenant(name: &str) -> Refusal {
     let name = String::from_iter(name.escape_debug().take(TENANT_BYTES_MAX));
-    let message = format!("there is no tenant `{name}`: an operator makes one with `cairn tenant create {name}`");
+    let message = format!("tenant `{name}` not found: an operator can create it with `cairn tenant create {name}`");
     Refusal::new(Code::TenantNotFound, message)
 }
 
@@ -361,7 +378,10 @@ pub(super) fn check_volume_name(name: &str, tenant: &str) -> Result<(), Refusal>
         Some((own, rest)) if own == tenant => check_name(rest, "volume", VOLUME_NAME_BYTES_MAX - own.len() - 1),
         _ => Err(Refusal::new(
             Code::InvalidName,
-            format!("the volume belongs to tenant `{tenant}` for good: call it `{tenant}/NAME`"),
+            format!(
+                "the volume belongs to tenant `{tenant}` and cannot move to another tenant: use a name of the form \
+                 `{tenant}/NAME`"
+            ),
         )),
     }
 }

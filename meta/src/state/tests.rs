@@ -479,7 +479,7 @@ fn too_few_devices_are_counted_in_the_error() {
         })
         .unwrap_err();
     assert_eq!(refusal.code, ErrorCode::NotEnoughDevices);
-    for words in ["needs 2", "has 1", "2 more do not answer"] {
+    for words in ["needs 2", "has 1", "2 more are unreachable"] {
         assert!(refusal.message.contains(words), "{refusal}");
     }
     // Three devices of one host are one place.
@@ -582,7 +582,7 @@ fn later_formats_and_unknown_tags_are_refused_with_message() {
     let mut later = bytes.clone();
     later[0] = 2;
     let error = Logged::decode(&later).unwrap_err();
-    assert!(error.to_string().contains("run a newer one"), "{error}");
+    assert!(error.to_string().contains("upgrade this server"), "{error}");
     let mut longer = bytes;
     longer.push(0);
     assert!(matches!(Logged::decode(&longer), Err(CommandError::Damaged(_))));

@@ -16,7 +16,7 @@ use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::codec::record;
 use super::command::{DeleteVolume, VolumeRef};
-use super::events::{Event, EventKind};
+use super::events::{ClientName, Event, EventCause, EventDetails};
 use super::history::SnapshotKind;
 use super::model::{State, Volume};
 use super::tenants::check_volume_name;
@@ -113,8 +113,10 @@ impl Volume {
             return Ok(());
         }
         let name = self.api_name(id);
-        let message =
-            format!("volume `{name}` stays for its snapshots and their clones: see `cairn snapshot list {name}`");
+        let message = format!(
+            "deleted volume `{name}` is retained because its snapshots or their clones still need it: see `cairn \
+                 snapshot list {name}`"
+        );
         Err(Refusal::new(Code::SnapshotInUse, message))
     }
 
@@ -140,7 +142,7 @@ impl State {
             return Ok((id, volume));
         }
         let message = format!(
-            "volume `{}` was deleted: `cairn trash restore --id {id}` brings it back",
+            "volume `{}` is in the trash: restore it with `cairn trash restore --id {id}`",
             volume.name
         );
         Err(Refusal::new(Code::VolumeNotFound, message))
@@ -174,11 +176,7 @@ impl State {
                 when_unused: false,
             });
             volume.revise();
-            let message = format!(
-                "volume `{}` was put into the trash after its last snapshot",
-                volume.name
-            );
-            let event = Event::new(time_ms, EventKind::VolumeTrashed, message).of_volume(id, &volume.name);
+            let event = Event::new(time_ms, EventDetails::RetentionEnded).of_volume(id, &volume.name);
             self.log_event(event);
         }
     }
@@ -203,9 +201,9 @@ impl State {
             when_unused,
         });
         volume.history.flatten = false;
-        let (by, how) = match command.force {
-            true => ("`cairn volume delete --force`", "by force"),
-            false => ("`cairn volume delete --when-unused`", "its guest was dead or evicted"),
+        let by = match command.force {
+            true => "`cairn volume delete --force`",
+            false => "`cairn volume delete --when-unused`",
         };
         volume.guests.take_disk(by, time_ms);
         // A repair worker soon seals a newer generation, which fences this holder.
@@ -214,16 +212,17 @@ impl State {
         volume.revise_urgently();
         let volume = volume.clone();
         self.names.remove(&volume.name);
-        let message = match when_unused {
-            true => format!(
-                "volume `{}` stays for its snapshots, as `{}`",
-                volume.name,
-                volume.api_name(id)
-            ),
-            false => format!("volume `{}` was put into the trash", volume.name),
+        let details = match when_unused {
+            true => EventDetails::VolumeRetained {
+                retained_as: volume.api_name(id),
+            },
+            false => EventDetails::VolumeTrashed,
         };
-        let cause = holder.map(|holder| format!("{how}: {} held it", holder.address));
-        let event = Event::new(time_ms, EventKind::VolumeTrashed, message).with_cause(cause.unwrap_or_default());
+        let cause = holder.as_ref().map(ClientName::from).map(|client| match command.force {
+            true => EventCause::ForcedDelete { client },
+            false => EventCause::GuestGone { client },
+        });
+        let event = Event::new(time_ms, details).with_cause(cause);
         self.log_event(event.of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
@@ -243,8 +242,7 @@ impl State {
         (volume.trash, volume.name, volume.named) = (None, name.clone(), named);
         volume.revise_urgently();
         let volume = volume.clone();
-        let message = format!("volume `{name}` was taken out of the trash");
-        self.log_event(Event::new(time_ms, EventKind::VolumeRestored, message).of_volume(id, &name));
+        self.log_event(Event::new(time_ms, EventDetails::VolumeRestored).of_volume(id, &name));
         self.names.insert(name, id);
         Ok(Outcome::Volume(id, volume))
     }
@@ -262,15 +260,8 @@ impl State {
                 force: true,
             },
         )?;
-        self.set_last_event_cause(&command.cause);
+        self.set_last_event_cause(EventCause::text(&command.cause));
         Ok(outcome)
-    }
-
-    /// Sets the cause of the most recent event.
-    pub(super) fn set_last_event_cause(&mut self, cause: &str) {
-        if let Some(event) = self.events.get_mut(&self.last_event) {
-            event.cause = cause.to_string();
-        }
     }
 }
 

@@ -12,7 +12,7 @@ use cairn_proto::level::Level;
 
 use super::codec::record;
 use super::command::Command;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::restarts::{Reservation, Server};
 use super::{Outcome, Refusal, State};
 
@@ -110,13 +110,16 @@ impl ProcessVersion<'_> {
     pub(crate) fn check_has(&self, level: Level) -> Result<(), Refusal> {
         let way_out = match self.process {
             _ if self.level >= level => return Ok(()),
-            ProcessRef::Meta(id) => format!("run `cairn meta remove {id}` if it is gone for good"),
-            ProcessRef::Node(_, name) => format!("run `cairn node remove {name}` if it is gone for good"),
-            ProcessRef::Export(name) => format!("run `cairn export remove {name}` if it is gone for good"),
+            ProcessRef::Meta(id) => format!("run `cairn meta remove {id}` if it is permanently offline"),
+            ProcessRef::Node(_, name) => format!("run `cairn node remove {name}` if it is permanently offline"),
+            ProcessRef::Export(name) => format!("run `cairn export remove {name}` if it is permanently offline"),
             ProcessRef::Mover(..) => "stop it".to_string(),
-            ProcessRef::Client(_) => format!("wait until `{}` has released its volumes", self.host),
+            ProcessRef::Client(_) => format!("wait until `{}` has detached its volumes", self.host),
         };
-        let message = format!("{} lacks feature level {level}: upgrade it, or {way_out}", self.process);
+        let message = format!(
+            "{} does not support feature level {level}: upgrade it, or {way_out}",
+            self.process
+        );
         Err(Refusal::new(Code::FeatureLevel, message))
     }
 }
@@ -192,7 +195,8 @@ impl State {
         if level <= self.feature_level.max(Level::FIRST) {
             return Ok(());
         }
-        let message = format!("this needs feature level {level}: upgrade all hosts, and run `cairn upgrade finish`");
+        let message =
+            format!("this operation requires feature level {level}: upgrade all hosts, and run `cairn upgrade finish`");
         Err(Refusal::new(Code::FeatureLevel, message))
     }
 
@@ -265,8 +269,12 @@ impl State {
 
     pub(super) fn note_version(&mut self, time_ms: u64, who: ProcessRef<'_>, old: &str, new: &str) {
         if old != new && !old.is_empty() {
-            let message = format!("{who} has gone from version {old} to {new}");
-            self.log_event(Event::new(time_ms, EventKind::VersionChanged, message));
+            let details = EventDetails::VersionChanged {
+                process: who.to_string(),
+                old: old.to_string(),
+                new: new.to_string(),
+            };
+            self.log_event(Event::new(time_ms, details));
         }
     }
 
@@ -292,8 +300,7 @@ impl State {
         self.check_ready()?;
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
-        let message = format!("the cluster is at feature level {level} now: older versions can't run any more");
-        self.log_event(Event::new(time_ms, EventKind::UpgradeFinished, message));
+        self.log_event(Event::new(time_ms, EventDetails::UpgradeFinished { level }));
         Ok(Outcome::Done)
     }
 }

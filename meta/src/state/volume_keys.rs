@@ -13,7 +13,7 @@ use cairn_api::Code;
 use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
 
 use crate::state::command::{RekeyVolume, SetVolumeKey};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume, VolumeKey};
 use crate::state::{Outcome, Refusal, is_name};
 
@@ -34,13 +34,13 @@ impl VolumeKey {
     pub(super) fn check(&self) -> Result<(), Refusal> {
         if !is_name(&self.kek, KEK_NAME_BYTES_MAX) {
             return Err(invalid(format!(
-                "the name of a key has 1 to {KEK_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`, and begins with a \
+                "a key name must have 1 to {KEK_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`, and begin with a \
                  letter or a digit"
             )));
         }
         if self.wrapped.len() > WRAPPED_KEY_BYTES_MAX {
             return Err(invalid(format!(
-                "a wrapped key has at most {WRAPPED_KEY_BYTES_MAX} bytes"
+                "a wrapped encryption key must be at most {WRAPPED_KEY_BYTES_MAX} bytes long"
             )));
         }
         Ok(())
@@ -51,7 +51,7 @@ impl State {
     pub(super) fn set_volume_key(&mut self, time_ms: u64, command: &SetVolumeKey) -> Result<Outcome, Refusal> {
         command.key.check()?;
         if !command.key.is_generated() {
-            return Err(invalid("the wrapped key is missing"));
+            return Err(invalid("the request lacks the volume's wrapped encryption key"));
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         let stored = key_of(volume)?;
@@ -62,7 +62,9 @@ impl State {
         if guest.map(|holder| holder.generation) != Some(command.generation) {
             let name = &volume.name;
             let generation = command.generation;
-            let text = format!("no guest has attached volume `{name}` under generation {generation}: attach it anew");
+            let text = format!(
+                "volume `{name}` is not attached for a guest with generation {generation}: reattach the volume"
+            );
             return Err(Refusal::new(Code::StaleGeneration, text));
         }
         if stored.is_generated() || stored.kek != command.key.kek {
@@ -71,11 +73,10 @@ impl State {
         volume.key = Some(command.key.clone());
         volume.revise_urgently();
         let volume = volume.clone();
-        let message = format!(
-            "volume `{}` has its key, wrapped under `{}`",
-            volume.name, command.key.kek
-        );
-        self.log_event(Event::new(time_ms, EventKind::VolumeKeySet, message).of_volume(id, &volume.name));
+        let details = EventDetails::VolumeKeySet {
+            kek: command.key.kek.clone(),
+        };
+        self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -83,12 +84,13 @@ impl State {
         // Refuse while a snapshot is locked: the new wrapping cannot be verified here, and may be garbage or need an
         // attacker's key.
         let (_, known) = self.find(&command.volume)?;
-        known
-            .check_unlocked("its key stays as it is until then. `cairn volume copy` makes a volume with another one")?;
+        known.check_unlocked(
+            "the volume cannot be rekeyed until then. `cairn volume copy` creates a copy with a different key",
+        )?;
         let RekeyVolume { volume, old, new } = command;
         new.check()?;
         if old.is_generated() != new.is_generated() {
-            return Err(invalid("a new wrapping can neither add nor remove the key of a volume"));
+            return Err(invalid("rekeying cannot add or remove the encryption key of a volume"));
         }
         let (id, volume) = self.find_mut(volume)?;
         let stored = key_of(volume)?;
@@ -101,11 +103,11 @@ impl State {
         volume.key = Some(new.clone());
         volume.revise_urgently();
         let volume = volume.clone();
-        let message = format!(
-            "volume `{}` needs the key `{}` instead of `{}`",
-            volume.name, new.kek, old.kek
-        );
-        self.log_event(Event::new(time_ms, EventKind::VolumeRekeyed, message).of_volume(id, &volume.name));
+        let details = EventDetails::VolumeRekeyed {
+            old_kek: old.kek.clone(),
+            new_kek: new.kek.clone(),
+        };
+        self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }
@@ -114,7 +116,7 @@ fn key_of(volume: &Volume) -> Result<&VolumeKey, Refusal> {
     volume.key.as_ref().ok_or_else(|| {
         let name = &volume.name;
         invalid(format!(
-            "volume `{name}` is not encrypted: `cairn volume copy {name} NEW --encrypt` makes a copy that is"
+            "volume `{name}` is not encrypted: create an encrypted copy with `cairn volume copy {name} NEW --encrypt`"
         ))
     })
 }
@@ -124,7 +126,10 @@ fn invalid(text: impl Into<String>) -> Refusal {
 }
 
 fn stale(volume: &Volume) -> Refusal {
-    let text = format!("the key of volume `{}` has changed meanwhile: try again", volume.name);
+    let text = format!(
+        "the encryption key of volume `{}` was changed concurrently: try again",
+        volume.name
+    );
     Refusal::new(Code::StaleKey, text)
 }
 

@@ -9,7 +9,7 @@ use cairn_proto::units::{ByteSize, nearest_sizes};
 
 use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, VolumeRef};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{ClientName, Event, EventCause, EventDetails};
 use crate::state::growth::target_group_bytes;
 use crate::state::guests::Guests;
 use crate::state::labels::{VolumeAttributes, check_labels};
@@ -24,18 +24,18 @@ pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
         let size = ByteSize(size_bytes);
         Err(Refusal::new(
             Code::InvalidSize,
-            format!("a volume can't have {size_bytes} bytes ({size}): {why}"),
+            format!("invalid volume size of {size_bytes} bytes ({size}): {why}"),
         ))
     };
     if size_bytes == 0 {
-        return refuse("give a size above zero");
+        return refuse("the size must be greater than zero");
     }
     if size_bytes > VOLUME_BYTES_MAX {
-        return refuse("the largest volume has 256 TiB");
+        return refuse("the maximum size is 256 TiB");
     }
     if !size_bytes.is_multiple_of(SECTOR_BYTES as u64) {
         return refuse(&format!(
-            "give a multiple of 512, such as {}",
+            "the size must be a multiple of 512, such as {}",
             nearest_sizes(size_bytes)
         ));
     }
@@ -53,7 +53,7 @@ fn exact_size(bytes: u64) -> String {
 }
 
 pub(super) fn not_found(selector: &VolumeRef) -> Refusal {
-    let message = format!("there is no volume {selector}: see which there are with `cairn volume list`");
+    let message = format!("volume {selector} not found: see `cairn volume list`");
     Refusal::new(Code::VolumeNotFound, message)
 }
 
@@ -126,7 +126,8 @@ impl State {
             return Err(Refusal::new(
                 Code::TooMany,
                 format!(
-                    "the cluster has {VOLUMES_MAX} volumes, and that is the limit: delete some, and purge the trash"
+                    "the cluster has reached the limit of {VOLUMES_MAX} volumes: delete unused volumes and purge the \
+                     trash"
                 ),
             ));
         }
@@ -185,16 +186,12 @@ impl State {
         self.names.insert(name.clone(), id);
         self.volumes.insert(id, volume.clone());
         self.add_groups(id, placed);
-        let message = format!(
-            "volume `{name}` was created ({}, {} replicas)",
-            ByteSize(command.size_bytes),
-            command.replicas
-        );
-        let message = match self.replicas_missing(id) {
-            0 => message,
-            missing => format!("{message}; replicas missing until there is a place: {missing}"),
+        let details = EventDetails::VolumeCreated {
+            size_bytes: command.size_bytes,
+            replicas: command.replicas,
+            missing: self.replicas_missing(id) as u64,
         };
-        self.log_event(Event::new(time_ms, EventKind::VolumeCreated, message).of_volume(id, name));
+        self.log_event(Event::new(time_ms, details).of_volume(id, name));
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -206,8 +203,8 @@ impl State {
             return Err(Refusal::new(
                 Code::InvalidSize,
                 format!(
-                    "volume `{0}` has {1} and can't become smaller, as its end may hold data. Make its file system \
-                     smaller, then: cairn volume copy {0} NEW --size {2}",
+                    "volume `{0}` is {1} and cannot be shrunk, because that could destroy data at its end. Shrink \
+                     its file system, then run: cairn volume copy {0} NEW --size {2}",
                     volume.name,
                     ByteSize(volume.size_bytes),
                     exact_size(command.size_bytes)
@@ -226,7 +223,7 @@ impl State {
         let volume = &self.volumes[&id];
         self.check_not_cloned(volume, force || volume.trash.is_some())?;
         if !force {
-            volume.check_unused(", or take the disk from it with --force")?;
+            volume.check_unused(", or evict it with --force")?;
         }
         Ok(())
     }
@@ -234,7 +231,7 @@ impl State {
     pub(super) fn delete_volume(&mut self, time_ms: u64, command: &DeleteVolume) -> Result<Outcome, Refusal> {
         let id = self.find(&command.volume)?.0;
         self.volumes[&id].check_not_retained(id)?;
-        self.volumes[&id].check_unlocked("its volume can be in the trash until then, and goes no further")?;
+        self.volumes[&id].check_unlocked("until then its volume can be moved to the trash, but not purged")?;
         self.check_may_delete(id, command.force)?;
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
@@ -243,15 +240,9 @@ impl State {
         }
         self.recovery.newer.remove(&id);
         self.deletions += 1;
-        let message = format!("volume `{}` was deleted", volume.name);
-        let cause = volume
-            .holder
-            .as_ref()
-            .filter(|holder| !holder.repair_worker)
-            .map_or(String::new(), |holder| {
-                format!("by force: {} held it", describe_holder(holder))
-            });
-        let mut event = Event::new(time_ms, EventKind::VolumeDeleted, message).with_cause(cause);
+        let holder = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
+        let cause = holder.map(|holder| EventCause::ForcedDelete { client: holder.into() });
+        let mut event = Event::new(time_ms, EventDetails::VolumeDeleted).with_cause(cause);
         event.tenant.clone_from(&volume.tenant);
         self.log_event(event.of_volume(id, &volume.name));
         if let Some(origin) = &volume.history.origin {
@@ -264,7 +255,7 @@ impl State {
         if command.address.len().max(command.process.name.len()) > TEXT_BYTES_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("a client may say at most {TEXT_BYTES_MAX} bytes of itself"),
+                format!("the description of a client must be at most {TEXT_BYTES_MAX} bytes long"),
             ));
         }
         if !command.repair_worker {
@@ -278,7 +269,8 @@ impl State {
             return Err(Refusal::new(
                 Code::StaleGeneration,
                 format!(
-                    "volume `{}` is at generation {} by now: look at it again before attaching it",
+                    "volume `{}` was attached again in the meantime (now generation {}): check its status before \
+                     attaching it",
                     volume.name, volume.generation
                 ),
             ));
@@ -297,8 +289,8 @@ impl State {
             return Err(Refusal::new(
                 Code::VolumeAttached,
                 format!(
-                    "volume `{}` is in use by {}: detach it there first, or force the attachment, which cuts the other \
-                     one off",
+                    "volume `{}` is in use by {}: detach it there first, or force the attachment, which disconnects \
+                     that client",
                     volume.name,
                     describe_holder(holder)
                 ),
@@ -312,7 +304,7 @@ impl State {
                 Refusal::new(
                     Code::GenerationsExhausted,
                     format!(
-                        "volume `{}` was attached {} times, and that is the limit",
+                        "volume `{}` has reached the limit of {} attachments over its lifetime",
                         volume.name,
                         Generation::MAX
                     ),
@@ -347,8 +339,8 @@ impl State {
 
     pub(super) fn note_probe(&mut self, time_ms: u64, by: &str, command: &NoteProbe) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
-        let message = format!("`{by}` may read volume `{}` beside its attachment", volume.name);
-        self.log_event(Event::new(time_ms, EventKind::Probed, message).of_volume(id, &volume.name));
+        let details = EventDetails::Probed { reader: by.to_string() };
+        self.log_event(Event::new(time_ms, details).of_volume(id, &volume.name));
         Ok(Outcome::Done)
     }
 
@@ -359,7 +351,7 @@ impl State {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!(
-                    "generation {} of volume `{}` was never granted",
+                    "attachment generation {} of volume `{}` does not exist",
                     command.generation, volume.name
                 ),
             ));
@@ -375,25 +367,13 @@ impl State {
                 volume.history.changes.end(command.generation, command.next_write);
             }
             let name = volume.name.clone();
-            let (kind, message) = match holder.repair_worker {
-                true => (
-                    EventKind::RepairWorkerDone,
-                    format!("{} has finished its work on volume `{name}`", describe_holder(&holder)),
-                ),
-                false => (
-                    EventKind::Detached,
-                    format!("{} has detached volume `{name}`", describe_holder(&holder)),
-                ),
+            let client = ClientName::from(&holder);
+            let details = match holder.repair_worker {
+                true => EventDetails::RepairWorkerDone { worker: client },
+                false => EventDetails::Detached { client },
             };
-            let cause = match command.replicas_equal {
-                true => "",
-                false => "some replicas lack what was written last: a node makes them equal",
-            };
-            self.log_event(
-                Event::new(time_ms, kind, message)
-                    .of_volume(id, &name)
-                    .with_cause(cause),
-            );
+            let cause = (!command.replicas_equal).then_some(EventCause::ReplicasDiffer);
+            self.log_event(Event::new(time_ms, details).of_volume(id, &name).with_cause(cause));
         }
         Ok(Outcome::Done)
     }
@@ -402,7 +382,9 @@ impl State {
 pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::new(Code::InvalidArgument, why));
     if replicas == 0 || usize::from(replicas) > REPLICAS_MAX {
-        return refuse(format!("a volume has 1 to {REPLICAS_MAX} replicas, not {replicas}"));
+        return refuse(format!(
+            "a volume must have 1 to {REPLICAS_MAX} replicas, not {replicas}"
+        ));
     }
     if write_quorum > replicas || u16::from(write_quorum) * 2 <= u16::from(replicas) {
         return refuse(format!(
@@ -415,44 +397,33 @@ pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal
 
 /// Builds the event that records a successful attach.
 fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Volume) -> Event {
-    let name = &volume.name;
-    let holder = volume.holder.as_ref().map(describe_holder).unwrap_or_default();
-    let (kind, message) = match former.filter(|former| former.client != command.client) {
-        _ if command.repair_worker => (
-            EventKind::RepairWorkerBegan,
-            format!("{holder} repairs volume `{name}`"),
-        ),
+    let client = ClientName {
+        id: command.client,
+        host: command.address.clone(),
+        generation: volume.generation,
+    };
+    let details = match former.filter(|former| former.client != command.client) {
+        _ if command.repair_worker => EventDetails::RepairWorkerBegan { worker: client },
         // For a guest, the claim has already logged a takeover event that names both parties.
-        Some(former) if command.turn.is_none() || volume.guests.shared || former.repair_worker => (
-            EventKind::TakenOver,
-            format!(
-                "{holder} has taken volume `{name}` over from {}",
-                describe_holder(former)
-            ),
-        ),
-        _ => (EventKind::Attached, format!("{holder} has attached volume `{name}`")),
+        Some(former) if command.turn.is_none() || volume.guests.shared || former.repair_worker => {
+            EventDetails::ClientTookOver {
+                client,
+                previous: former.into(),
+            }
+        }
+        _ => EventDetails::Attached { client },
     };
     let cause = match former {
-        Some(former) if former.client == command.client => "the same client takes a new grant",
-        Some(former) if command.repair_worker && former.repair_worker => {
-            "the repair worker before it no longer answers"
-        }
-        Some(_) if command.repair_worker => "the client that had attached it no longer answers",
-        Some(former) if former.repair_worker => "a repair worker gives way to a client",
-        Some(_) => "by force",
-        None if command.repair_worker => {
-            "no guest has attached the volume, and its replicas must be repaired, flattened, or told of changed snapshots"
-        }
-        None => "",
+        Some(former) if former.client == command.client => Some(EventCause::Reattached),
+        Some(former) if command.repair_worker && former.repair_worker => Some(EventCause::WorkerUnresponsive),
+        Some(_) if command.repair_worker => Some(EventCause::ClientUnresponsive),
+        Some(former) if former.repair_worker => Some(EventCause::WorkerPreempted),
+        Some(_) => Some(EventCause::ForcedAttach),
+        None => command.repair_worker.then_some(EventCause::RepairNeeded),
     };
-    Event::new(time_ms, kind, message).with_cause(cause)
+    Event::new(time_ms, details).with_cause(cause)
 }
 
 fn describe_holder(holder: &Holder) -> String {
-    let address = if holder.address.is_empty() {
-        "a client"
-    } else {
-        &holder.address
-    };
-    format!("{address} (client {}, generation {})", holder.client, holder.generation)
+    ClientName::from(holder).to_string()
 }

@@ -352,7 +352,7 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         assert!(!leader.pass(0).contains("undo"));
         let events = &leader.fixture.0.events;
         assert_eq!(
-            events.values().any(|it| it.cause.contains("before it was complete")),
+            events.values().any(|it| it.cause().contains("did not complete")),
             !finishes
         );
         assert_eq!(

@@ -12,7 +12,7 @@ use super::{BackupRecord, Damage, Job, JobFailureReason, JobKind, JobResult, Job
 use crate::limits::{ENDED_JOBS_KEPT, SERIES_FAILURE_BYTES_MAX};
 use crate::state::codec::record;
 use crate::state::command::{DeleteSnapshots, DeleteVolume, UpdateVolume, VolumeRef};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::history::{ImportStep, SnapshotKind};
 use crate::state::{Outcome, Refusal, State};
 
@@ -108,7 +108,8 @@ impl State {
         // is known.
         if store.id != command.store_id {
             let message = format!(
-                "movers have different stores under the name `{}`: compare their URLs",
+                "movers are configured with different backup stores under the name `{}`: compare the store URLs in \
+                 their configurations",
                 order.store
             );
             return Err(Refusal::new(Code::StoreMissing, message));
@@ -170,7 +171,9 @@ impl State {
     fn name_restored(&mut self, time_ms: u64, target: &str, id: VolumeId) -> Result<(), Refusal> {
         let volume = self.partial_volume(target).filter(|partial| *partial == id);
         let Some(import) = volume.and_then(|id| self.volumes[&id].history.import) else {
-            let message = format!("the mover has lost volume `{target}{RESTORING}`: restore the backup again");
+            let message = format!(
+                "the mover is no longer attached to the restore target `{target}{RESTORING}`: restore the backup again"
+            );
             return Err(Refusal::new(Code::JobFailed, message));
         };
         let update = UpdateVolume {
@@ -264,7 +267,7 @@ impl State {
             let force = true;
             // If the deletion is refused, the health problem `volume-unfinished` reports the leftover volume.
             if self.delete_volume(time_ms, &DeleteVolume { volume, force }).is_ok() {
-                self.set_last_event_cause("its restore has ended before it was complete");
+                self.set_last_event_cause(EventCause::RestoreIncomplete);
             }
         }
         let job = self.backups.open.remove(&id).expect("the job is open");
@@ -274,11 +277,13 @@ impl State {
             let delete = DeleteSnapshots {
                 snapshots: vec![(owner, layer)],
                 keep_bookmark: is_backup && end.failure.is_none(),
-                cause: format!("job {id} has ended"),
                 ..Default::default()
             };
             // The snapshot may have been locked or cloned in the meantime.
-            if self.delete_snapshots(time_ms, &delete).is_err() {
+            if self
+                .delete_snapshots_with_cause(time_ms, &delete, Some(EventCause::JobEnded { job: id }))
+                .is_err()
+            {
                 self.expire_snapshot(owner, layer);
             }
         }
@@ -286,15 +291,18 @@ impl State {
             self.backups.stores.get_mut(&order.store).expect("invariant 4").sweep = Some(end.clone());
         }
         if let Some(mut failure) = end.failure.clone() {
-            let fate = if failure.is(Code::Cancelled) {
-                "was cancelled"
-            } else {
-                "has failed"
+            let details = match failure.is(Code::Cancelled) {
+                true => EventDetails::JobCancelled {
+                    job: order.job_name(id),
+                },
+                false => EventDetails::JobFailed {
+                    job: order.job_name(id),
+                },
             };
             self.log_event(
                 order
-                    .event(time_ms, EventKind::JobFailed, id, fate)
-                    .with_cause(&failure.message),
+                    .event(time_ms, details)
+                    .with_cause(EventCause::text(&failure.message)),
             );
             if let Some(series) = order
                 .owner
@@ -305,11 +313,10 @@ impl State {
                 series.failure = Some((time_ms, failure));
             }
         } else if !job.creator.is_empty() {
-            self.log_event(
-                order
-                    .event(time_ms, EventKind::JobDone, id, "is done")
-                    .with_cause(&end.note),
-            );
+            let details = EventDetails::JobDone {
+                job: order.job_name(id),
+            };
+            self.log_event(order.event(time_ms, details).with_cause(EventCause::text(&end.note)));
         }
         self.retain_ended_job(id, job, end);
     }
@@ -353,7 +360,7 @@ impl State {
         command: &CancelJob,
     ) -> Result<Outcome, Refusal> {
         if self.backups.job(command.id)?.end.is_none() {
-            self.end_job(command.id, cancelled(time_ms, &format!("`{by}` has cancelled it")));
+            self.end_job(command.id, cancelled(time_ms, &format!("cancelled by `{by}`")));
         }
         Ok(Outcome::Done)
     }
@@ -365,11 +372,14 @@ impl State {
             .iter()
             .filter(|(_, job)| job.spec.store == command.name);
         for id in Vec::from_iter(own.map(|(id, _)| *id)) {
-            self.end_job(id, cancelled(time_ms, "its store was forgotten"));
+            self.end_job(
+                id,
+                cancelled(time_ms, "the job's backup store was removed from the cluster"),
+            );
         }
         if self.backups.stores.remove(&command.name).is_some() {
-            let message = format!("store `{}` was forgotten", command.name);
-            self.log_event(Event::new(time_ms, EventKind::StoreForgotten, message));
+            let store = command.name.clone();
+            self.log_event(Event::new(time_ms, EventDetails::StoreForgotten { store }));
         }
         Ok(Outcome::Done)
     }
@@ -393,7 +403,11 @@ impl State {
             if let Some((owner, layer)) = job.spec.owner.zip(job.snapshot) {
                 self.expire_snapshot(owner, layer);
             }
-            self.retain_ended_job(*id, job.clone(), cancelled(time_ms, "the metadata was recovered"));
+            self.retain_ended_job(
+                *id,
+                job.clone(),
+                cancelled(time_ms, "the job was interrupted by a metadata recovery"),
+            );
         }
         self.backups.last_job = self.backups.last_job.max(first_id);
     }

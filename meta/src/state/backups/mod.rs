@@ -385,7 +385,9 @@ impl BackupState {
             .map(|(id, job)| (*id, is_open(job) && !self.ended.contains_key(id)));
         let mut all = open.chain(self.ended.iter().map(|(id, job)| (*id, job.end.is_some())));
         match all.find(|(id, is_right)| !is_right || *id > self.last_job) {
-            Some((id, _)) => Err(format!("job {id} is in the wrong list, or lacks its store")),
+            Some((id, _)) => Err(format!(
+                "job {id} is in the wrong job list, or refers to an unknown backup store"
+            )),
             None => Ok(()),
         }
     }
@@ -394,7 +396,7 @@ impl BackupState {
 pub(crate) fn no_job(id: u64) -> Refusal {
     Refusal::new(
         Code::JobNotFound,
-        format!("there is no job {id}: see `cairn backup jobs --all`"),
+        format!("job {id} not found: see `cairn backup jobs --all`"),
     )
 }
 

@@ -8,7 +8,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
 use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
 use crate::state::codec::record;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails, JobName};
 use crate::state::history::{RequestId, Snapshot, utc_stamp};
 use crate::state::labels::check_text;
 use crate::state::principals::check_name;
@@ -67,12 +67,14 @@ impl State {
         self.check_not_recovering()?;
         check_store_name(&order.store)?;
         for text in [&order.series, &order.volume, &order.backup] {
-            check_text(text, "the name of a backup", TEXT_BYTES_MAX)?;
+            check_text(text, "a backup name", TEXT_BYTES_MAX)?;
         }
         let stores = &self.backups.stores;
         let open = &self.backups.open;
         if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
-            let message = format!("a cluster has at most {STORES_MAX} stores: `cairn store forget` frees a place");
+            let message = format!(
+                "the cluster has reached the limit of {STORES_MAX} backup stores: remove one with `cairn store forget`"
+            );
             return Err(Refusal::new(Code::TooMany, message));
         }
         // Scheduled jobs have a limit per store, and requested jobs a limit per tenant, so that none can crowd out the
@@ -107,20 +109,20 @@ impl State {
         if target.ends_with(RESTORING) {
             return Err(Refusal::new(
                 Code::InvalidName,
-                format!("choose a name that does not end in `{RESTORING}`"),
+                format!("volume names ending in `{RESTORING}` are reserved: choose another name"),
             ));
         }
         let taken = match self.backups.restore_into(&partial) {
-            Some(_) => Some(format!("another job restores to `{target}`")),
+            Some(_) => Some(format!("another job is already restoring to `{target}`")),
             None => self
                 .names
                 .get(target)
-                .map(|_| format!("there is a volume `{target}` already")),
+                .map(|_| format!("volume `{target}` already exists")),
         };
         if let Some(taken) = taken {
             return Err(Refusal::new(
                 Code::NameTaken,
-                format!("{taken}, and a restore never overwrites: choose another name"),
+                format!("{taken}, and a restore never overwrites a volume: choose another name"),
             ));
         }
         self.check_name_is_free(target)?;
@@ -214,7 +216,12 @@ impl State {
                 order.backup = utc_stamp(named_ms);
             }
             if !by.is_empty() {
-                self.log_event(order.event(time_ms, EventKind::JobQueued, id, "was queued"));
+                self.log_event(order.event(
+                    time_ms,
+                    EventDetails::JobQueued {
+                        job: order.job_name(id),
+                    },
+                ));
             }
             let job = Job {
                 spec: order,
@@ -232,27 +239,27 @@ impl State {
 }
 
 impl JobSpec {
-    pub(super) fn event(&self, time_ms: u64, kind: EventKind, id: u64, fate: &str) -> Event {
-        let JobSpec {
-            store, volume, backup, ..
-        } = self;
-        let object = match (volume.is_empty(), backup.is_empty()) {
-            (true, _) => String::new(),
-            (false, true) => format!("`{volume}` in "),
-            (false, false) => format!("`{volume}@{backup}` in "),
-        };
-        let target = self.target().map(|name| format!(" to `{name}`")).unwrap_or_default();
-        let message = format!(
-            "job {id} ({} {object}store `{store}`{target}) {fate}",
-            self.kind.to_proto().as_str()
-        );
+    pub(super) fn event(&self, time_ms: u64, details: EventDetails) -> Event {
+        let volume = &self.volume;
         // An event that mentions two tenants is shown to neither.
         let tenant = Some(tenant_of(volume)).filter(|own| self.target().is_none_or(|name| tenant_of(name) == *own));
         Event {
             name: volume.clone(),
             volume: self.owner.filter(|id| *id != METADATA_ID && tenant.is_some()),
             tenant: tenant.unwrap_or_default().to_string(),
-            ..Event::new(time_ms, kind, message)
+            ..Event::new(time_ms, details)
+        }
+    }
+
+    /// Returns the fields that identify job `id` in an event.
+    pub(super) fn job_name(&self, id: u64) -> JobName {
+        JobName {
+            id,
+            kind: self.kind,
+            store: self.store.clone(),
+            volume: self.volume.clone(),
+            backup: self.backup.clone(),
+            target: self.target().map(|name| name.to_string()),
         }
     }
 }

@@ -9,7 +9,7 @@ use cairn_proto::ids::GuestTurn;
 use super::{Guests, LastClaim};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -46,7 +46,7 @@ impl Guests {
             None if self.name() == Some(name) => self.grant(time_ms, claim),
             None if claim.kind == ClaimKind::Plug => self.plug(time_ms, claim, is_dead),
             // The name was pushed out of `lost`, or this claim arrives after the guest's disconnect notice.
-            None => Verdict::Lost("the metadata servers no longer know it".to_string()),
+            None => Verdict::Lost("the metadata servers no longer have a record of this guest".to_string()),
         }
     }
 
@@ -117,20 +117,19 @@ impl State {
         }
         if command.turn != volume.guests.turn {
             let description = format!(
-                "a guest has got volume `{}` since this request: look at it again",
+                "another guest has opened volume `{}` since this request was made: check the volume and try again",
                 volume.name
             );
             return Err(Refusal::new(Code::StaleGeneration, description));
         }
         let guest = volume.guests.guest.as_ref().map(|owner| &owner.guest.description);
-        let who = guest.or(holder.map(|it| &it.address)).map_or(FOLLOWER, String::as_str);
-        let message = format!("{who} was evicted from volume `{}`", volume.name);
+        let guest = guest.or(holder.map(|it| &it.address)).cloned();
         volume.evict("`cairn volume evict`", time_ms);
         // Devices must store the new descriptor promptly, or a metadata recovery could give the volume back to the
         // evicted guest.
         volume.revise_urgently();
         let volume = volume.clone();
-        self.log_event(Event::new(time_ms, EventKind::GuestEvicted, message).of_volume(id, &volume.name));
+        self.log_event(Event::new(time_ms, EventDetails::GuestEvicted { guest }).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 }

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::command::{Attach, DeleteVolume, Detach, Logged};
+use crate::state::events::EventKind;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 
 /// A cluster with volume `v`. Runs 1 and 3 belong to one export, run 2 to another.
@@ -94,8 +95,8 @@ fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
     story.ask(2, 2, ClaimKind::Read);
     let (_, event) = story.fixture.0.events().next_back().unwrap();
     assert_eq!(
-        (event.kind, &*event.message),
-        (EventKind::TakenOver, "VM2 has taken volume `v` over from VM1")
+        (event.kind, &*event.message()),
+        (EventKind::TakenOver, "VM2 took over volume `v` from VM1")
     );
     assert_eq!(
         story.refusal(Attach {
@@ -107,7 +108,7 @@ fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
     story.ask(2, 2, ClaimKind::Disconnect);
     assert_eq!(
         story.ask(3, 1, ClaimKind::Read),
-        Verdict::Lost("it lost the disk to VM2 0 s ago".into())
+        Verdict::Lost("the volume was taken over by VM2 0 s ago".into())
     );
     story.ask(3, 1, ClaimKind::Disconnect);
     assert_eq!(story.ask(3, 1, ClaimKind::Read), Verdict::Granted);
@@ -285,8 +286,7 @@ fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
 fn a_follower_outlasts_restarts_but_no_other_guest() {
     let mut story = Story::new();
     assert_eq!(story.ask(1, 2, ClaimKind::Plug), Verdict::Granted);
-    let busy =
-        "volume `v` is in use by VM2: stop its guest first, or take the disk from it with `cairn volume evict v`";
+    let busy = "volume `v` is in use by VM2: stop the guest first, or evict it with `cairn volume evict v`";
     assert_eq!(story.ask(2, 4, ClaimKind::Plug), Verdict::Busy(busy.into()));
     let mut recovered = story.guests().for_descriptor().restored();
     recovered.turn = story.guests().turn;
@@ -310,7 +310,7 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
     story.ask(2, 4, ClaimKind::Exited);
     assert_eq!(
         story.ask(4, 3, ClaimKind::Follow),
-        Verdict::Lost("it lost the disk to VM4 0 s ago".into())
+        Verdict::Lost("the volume was taken over by VM4 0 s ago".into())
     );
 }
 

@@ -12,7 +12,7 @@ use super::{DeleteSnapshots, Snapshot, SnapshotKind};
 use crate::limits::{CLONES_NAMED_MAX, ORIGINS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, VolumeRef};
-use crate::state::events::EventKind;
+use crate::state::events::{EventCause, EventDetails};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -136,17 +136,17 @@ impl State {
             .filter(|(_, it)| it.kind == SnapshotKind::Hidden);
         let shared = hidden.find(|(_, it)| taken.map_or(!source.may_differ_from(it), |taken| taken.equals(it)));
         let layer = shared.map(|(layer, _)| *layer).or(command.taken);
-        let layer = layer.ok_or_else(|| source.no_snapshot("that is hidden and equals it"))?;
+        let layer =
+            layer.ok_or_else(|| source.no_snapshot("from an earlier clone that matches its current contents"))?;
         let outcome = self.add_clone(time_ms, (id, layer), command.volume.clone())?;
         if let Some(layer) = command.taken {
             let deletion = DeleteSnapshots {
                 snapshots: vec![(id, layer)],
                 when_unused: true,
-                cause: "it was taken only for a clone".into(),
                 ..Default::default()
             };
             // A lock or a metadata recovery may prevent the deletion. The clone is valid regardless.
-            let _ = self.delete_snapshots(time_ms, &deletion);
+            let _ = self.delete_snapshots_with_cause(time_ms, &deletion, Some(EventCause::TakenForClone));
         }
         Ok(outcome)
     }
@@ -179,14 +179,14 @@ impl State {
         }
         if create.size_bytes < origin.size_bytes {
             let message = format!(
-                "`{name}` has {}: give its clone at least that size",
+                "`{name}` is {}: its clone must be at least that large",
                 ByteSize(origin.size_bytes)
             );
             return Err(Refusal::new(Code::InvalidSize, message));
         }
         if self.origins_of(volume).len() >= ORIGINS_MAX {
             let message = format!(
-                "a clone has at most {ORIGINS_MAX} origins: run `cairn volume flatten {}` first",
+                "a chain of clones can be at most {ORIGINS_MAX} deep: run `cairn volume flatten {}` first",
                 source.name
             );
             return Err(Refusal::new(Code::TooDeep, message));
@@ -195,12 +195,7 @@ impl State {
         let id = self.names[&create.name];
         self.volumes.get_mut(&id).expect("it was just created").history.origin = Some(origin);
         self.change_source(&origin, |source| source.clones.extend([id]));
-        self.log_volume_event(
-            id,
-            time_ms,
-            EventKind::VolumeCloned,
-            format!("volume `{}` is a clone of `{name}`", create.name),
-        );
+        self.log_volume_event(id, time_ms, EventDetails::VolumeCloned { origin: name });
         Ok(self.outcome_of(id))
     }
 
@@ -221,8 +216,7 @@ impl State {
         if volume.history.origin.is_some() && !volume.history.flatten {
             volume.history.flatten = true;
             volume.revise();
-            let message = format!("volume `{}` gets its own copy of its origin", volume.name);
-            self.log_volume_event(id, time_ms, EventKind::FlattenBegan, message);
+            self.log_volume_event(id, time_ms, EventDetails::FlattenBegan);
         }
         Ok(self.outcome_of(id))
     }
@@ -250,19 +244,14 @@ impl State {
         if !self.groups_of(id).map(|(_, group)| &group.epoch).eq(&command.epochs) {
             return Err(Refusal::new(
                 Code::StaleEpoch,
-                format!("a group of volume `{name}` has changed: check its members again"),
+                format!("a replica group of volume `{name}` changed during flattening: check its replicas again"),
             ));
         }
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.history.origin, volume.history.flatten) = (None, false);
         volume.note_rewritten();
         volume.revise_urgently();
-        self.log_volume_event(
-            id,
-            time_ms,
-            EventKind::Flattened,
-            format!("volume `{name}` needs its origin no more"),
-        );
+        self.log_volume_event(id, time_ms, EventDetails::Flattened);
         self.release_origin(time_ms, id, &origin);
         Ok(self.outcome_of(id))
     }
@@ -301,11 +290,10 @@ impl State {
             && let Some(snapshot) = volume.history.snapshots.remove(&origin.layer)
         {
             volume.set_table(table);
-            let message = format!(
-                "snapshot `{}@{}` was deleted after its last clone",
-                volume.name, snapshot.name
-            );
-            self.log_volume_event(origin.volume, time_ms, EventKind::SnapshotDeleted, message);
+            let details = EventDetails::HiddenSnapshotDeleted {
+                snapshot: snapshot.name,
+            };
+            self.log_volume_event(origin.volume, time_ms, details);
         }
         self.end_retention(time_ms, origin.volume);
     }
@@ -336,7 +324,7 @@ impl State {
             )
         };
         let foreign = match own.clone().count() < snapshot.clones.len() {
-            true => ". An operator can flatten those of other tenants, after `cairn trash restore` if need be",
+            true => ". An operator can flatten the clones of other tenants, after `cairn trash restore` if necessary",
             false => "",
         };
         let mut names: Vec<String> = own.take(CLONES_NAMED_MAX).map(say).collect();
@@ -346,7 +334,7 @@ impl State {
             count => names.push(format!("and {count} more")),
         }
         let message = format!(
-            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them, or say \
+            "snapshot `{}@{}` has clones ({}): flatten them, delete them and run `cairn trash purge`, or use \
              --when-unused{foreign}",
             volume.name,
             snapshot.name,
@@ -363,7 +351,7 @@ impl Volume {
         }
         let message = format!(
             "snapshot `{}@{}` may have had clones before the metadata was recovered: check that no volume is \
-             missing, and say --force",
+             missing, then use --force",
             self.name, snapshot.name
         );
         Err(Refusal::new(Code::HasClones, message))

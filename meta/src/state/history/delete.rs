@@ -10,7 +10,7 @@ use super::{Snapshot, SnapshotKind};
 use crate::limits::DELETIONS_AT_ONCE_MAX;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -55,16 +55,26 @@ impl State {
         time_ms: u64,
         command: &DeleteSnapshots,
     ) -> Result<Outcome, Refusal> {
+        self.delete_snapshots_with_cause(time_ms, command, EventCause::text(&command.cause))
+    }
+
+    /// Deletes snapshots as a step of another command, whose typed `cause` replaces the free text in `command`.
+    pub(in crate::state) fn delete_snapshots_with_cause(
+        &mut self,
+        time_ms: u64,
+        command: &DeleteSnapshots,
+        cause: Option<EventCause>,
+    ) -> Result<Outcome, Refusal> {
         if !(1..=DELETIONS_AT_ONCE_MAX).contains(&command.snapshots.len()) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("name 1 to {DELETIONS_AT_ONCE_MAX} snapshots"),
+                format!("specify 1 to {DELETIONS_AT_ONCE_MAX} snapshots"),
             ));
         }
         if command.keep_bookmark && command.when_unused {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                "say either --keep-bookmark or --when-unused",
+                "--keep-bookmark and --when-unused cannot be used together",
             ));
         }
         let mut changed = BTreeMap::new();
@@ -75,10 +85,9 @@ impl State {
             let Some(snapshot) = volume.history.snapshots.get(layer).cloned() else {
                 continue;
             };
-            let name = format!("{}@{}", volume.name, snapshot.name);
-            if let Some(fate) = self.delete_one(volume, *layer, snapshot, command)? {
-                let event = Event::new(time_ms, EventKind::SnapshotDeleted, format!("snapshot `{name}` {fate}"));
-                events.push(event.of_volume(*id, &volume.name).with_cause(&command.cause));
+            if let Some(details) = self.delete_one(volume, *layer, snapshot, command)? {
+                let event = Event::new(time_ms, details);
+                events.push(event.of_volume(*id, &volume.name).with_cause(cause.clone()));
             }
         }
         self.volumes.extend(changed);
@@ -90,7 +99,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Deletes one snapshot from `volume`, a copy of the volume's record. Returns the text for the event, or `None` if
+    /// Deletes one snapshot from `volume`, a copy of the volume's record. Returns the event's details, or `None` if
     /// nothing changed.
     fn delete_one(
         &self,
@@ -98,7 +107,8 @@ impl State {
         layer: Layer,
         mut snapshot: Snapshot,
         command: &DeleteSnapshots,
-    ) -> Result<Option<&'static str>, Refusal> {
+    ) -> Result<Option<EventDetails>, Refusal> {
+        let name = snapshot.name.clone();
         match snapshot.kind {
             SnapshotKind::Hidden => return Ok(None),
             SnapshotKind::Bookmark if command.keep_bookmark => return Ok(None),
@@ -107,18 +117,18 @@ impl State {
                     .history
                     .snapshots
                     .remove(&layer)
-                    .map(|_| "has no bookmark any more"));
+                    .map(|_| EventDetails::BookmarkDeleted { bookmark: name }));
             }
             SnapshotKind::Live => {}
         }
-        snapshot.check_unlocked(&volume.name, "nobody can delete it earlier")?;
+        snapshot.check_unlocked(&volume.name, "it cannot be deleted before then")?;
         if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
             volume.check_no_import(None)?;
         }
         // A holder from before the metadata recovery may still report a newer table, which would replace this one.
         if volume.unclaimed {
             let message = format!(
-                "nobody has held volume `{}` since the recovery of the metadata: try again in two minutes",
+                "volume `{}` has not been attached since the metadata recovery: try again in two minutes",
                 volume.name
             );
             return Err(Refusal::new(Code::Recovering, message));
@@ -136,7 +146,7 @@ impl State {
                     ..snapshot
                 },
             );
-            return Ok(Some("is hidden, and will be deleted after its last clone"));
+            return Ok(Some(EventDetails::SnapshotHidden { snapshot: name }));
         }
         match command.keep_bookmark {
             true => volume.history.snapshots.insert(
@@ -149,17 +159,19 @@ impl State {
             false => volume.history.snapshots.remove(&layer),
         };
         volume.set_table(volume.history.table.delete(layer)?);
-        Ok(Some(if command.keep_bookmark {
-            "was deleted, and its bookmark stays"
-        } else {
-            "was deleted"
+        Ok(Some(EventDetails::SnapshotDeleted {
+            snapshot: name,
+            keeps_bookmark: command.keep_bookmark,
         }))
     }
 
     pub(in crate::state) fn close_spans(&mut self, command: &CloseSpans) -> Result<Outcome, Refusal> {
         let (id, volume) = self.held_mut(&command.volume, command.generation)?;
         if volume.history.table.revision() != command.table_revision {
-            let message = format!("the table of volume `{}` has changed: look at it again", volume.name);
+            let message = format!(
+                "the snapshots of volume `{}` were changed concurrently: reload them and try again",
+                volume.name
+            );
             return Err(Refusal::new(Code::StaleTable, message));
         }
         volume.set_table(volume.history.table.close_spans()?);

@@ -18,10 +18,9 @@ use cairn_proto::ids::{ClientId, Layer, Version, VolumeId};
 use super::{DeleteSnapshots, RequestId, RollBack, RollbackTarget};
 use crate::state::codec::record;
 use crate::state::command::{DeleteVolume, VolumeRef};
+use crate::state::events::EventCause;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
-
-const UNDONE: &str = "its import has ended before it was complete";
 
 record! {
     /// An import into a volume that is in progress.
@@ -73,7 +72,7 @@ impl Volume {
             return Ok(());
         }
         let message = format!(
-            "an import into volume `{}` is under way, or is being undone: try again",
+            "an import into volume `{}` is in progress or is being rolled back: try again later",
             self.name
         );
         Err(Refusal::new(Code::Recovering, message))
@@ -91,7 +90,10 @@ impl Volume {
             }
         };
         if !is_possible {
-            let message = format!("the import has lost volume `{}`: begin it again", self.name);
+            let message = format!(
+                "the import is no longer attached to volume `{}`: restart the import",
+                self.name
+            );
             return Err(Refusal::new(Code::StaleGeneration, message));
         }
         if step.finish {
@@ -133,7 +135,7 @@ impl State {
             let volume = VolumeRef::Id(id);
             let force = true;
             let outcome = self.delete_volume(time_ms, &DeleteVolume { volume, force })?;
-            self.set_last_event_cause(UNDONE);
+            self.set_last_event_cause(EventCause::ImportIncomplete);
             return Ok(outcome);
         };
         let rollback = RollBack {
@@ -153,7 +155,7 @@ impl State {
             self.volumes.insert(id, before);
             return Err(refusal);
         }
-        self.set_last_event_cause(UNDONE);
+        self.set_last_event_cause(EventCause::ImportIncomplete);
         self.drop_undo(time_ms, id, undo);
         Ok(Outcome::Done)
     }
@@ -164,9 +166,8 @@ impl State {
         let delete = DeleteSnapshots {
             snapshots: vec![(id, undo)],
             when_unused: true,
-            cause: "the import has ended".to_string(),
             ..Default::default()
         };
-        let _ = self.delete_snapshots(time_ms, &delete);
+        let _ = self.delete_snapshots_with_cause(time_ms, &delete, Some(EventCause::ImportEnded));
     }
 }

@@ -20,7 +20,7 @@ use super::{History, Snapshot, SnapshotKind};
 use crate::limits::{LOCK_MS_MAX, LOCK_SPANS_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::EventKind;
+use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -160,18 +160,16 @@ impl State {
         let (_, volume) = self.find_mut(&VolumeRef::Id(id))?;
         let mut snapshot = volume.snapshot(layer)?.clone();
         if snapshot.lock.is_some_and(|old| old.until_ms > lock.until_ms) {
-            snapshot.check_unlocked(&volume.name, "a lock only grows, so give a longer time")?;
+            snapshot.check_unlocked(&volume.name, "a lock can only be extended, so specify a later time")?;
         }
         snapshot.extend_lock(lock);
-        let message = format!(
-            "snapshot `{}@{}` is locked until {}",
-            volume.name,
-            snapshot.name,
-            utc(lock.until_ms)
-        );
+        let details = EventDetails::SnapshotLocked {
+            snapshot: snapshot.name.clone(),
+            until_ms: lock.until_ms,
+        };
         volume.history.snapshots.insert(layer, snapshot);
         volume.revise_urgently();
-        self.log_volume_event(id, time_ms, EventKind::SnapshotLocked, message);
+        self.log_volume_event(id, time_ms, details);
         Ok(Outcome::Done)
     }
 
@@ -214,7 +212,12 @@ impl State {
                 self.recovery.newer.contains_key(&id) && self.groups_of(id).any(|(_, it)| it.origin.loss_accepted);
             let snapshots = volume.history.snapshots.values();
             let mut at_risk = snapshots.filter(|it| has_lost && it.cut.generation().get() < volume.generation_floor);
-            return at_risk.try_for_each(|it| it.check_unlocked(&volume.name, "keep the late replicas until then"));
+            return at_risk.try_for_each(|it| {
+                it.check_unlocked(
+                    &volume.name,
+                    "the replicas found after the metadata recovery cannot be discarded before then",
+                )
+            });
         }
         let Some(found) = self.discovered().get(&id) else {
             return Ok(());
@@ -243,7 +246,7 @@ pub(in crate::state) fn check_lock_length(length_ms: u64) -> Result<(), Refusal>
         return Ok(());
     }
     let message = format!(
-        "give a lock a time above zero, and of at most {}d",
+        "the lock duration must be greater than zero and at most {}d",
         LOCK_MS_MAX / 86_400_000
     );
     Err(Refusal::new(Code::InvalidArgument, message))

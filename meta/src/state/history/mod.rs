@@ -41,7 +41,7 @@ pub use take::{ClosedHead, ConfirmSnapshots, CreateSnapshots, EndAttempt, NewSna
 
 use super::codec::{numbered, record};
 use super::command::VolumeRef;
-use super::events::{Event, EventKind};
+use super::events::{Event, EventDetails};
 use super::model::{State, Volume};
 use super::{Outcome, Refusal};
 use crate::limits::VOLUMES_AT_ONCE_MAX;
@@ -255,7 +255,8 @@ impl History {
     }
 
     fn next_number(&self) -> Result<Layer, Refusal> {
-        let message = "the volume has used up its layer numbers: export it, and import it as a new one";
+        let message = "the volume has reached its lifetime limit of snapshots and rollbacks: export it, and \
+             import it as a new volume";
         let next = Some(Layer(self.last_number.0.saturating_add(1))).filter(|next| *next != Layer::HEAD);
         next.ok_or_else(|| Refusal::new(Code::TooMany, message))
     }
@@ -320,7 +321,7 @@ impl Volume {
         match self.history.snapshots.get(&layer) {
             Some(snapshot) if snapshot.kind == SnapshotKind::Live => Ok(snapshot),
             Some(gone) => Err(self.no_snapshot(&format!("`{}` any more", gone.name))),
-            None => Err(self.no_snapshot(&format!("with layer {layer}"))),
+            None => Err(self.no_snapshot(&format!("with internal id {layer}"))),
         }
     }
 
@@ -354,7 +355,7 @@ impl Volume {
             return Ok(());
         }
         let message = format!(
-            "generation {generation} of volume `{}` has ended: attach the volume anew",
+            "attachment generation {generation} of volume `{}` is stale: reattach the volume",
             self.name
         );
         Err(Refusal::new(Code::StaleGeneration, message))
@@ -364,7 +365,7 @@ impl Volume {
         Refusal::new(
             Code::Busy,
             format!(
-                "volume `{}` was attached meanwhile, or its replicas may differ: try again",
+                "volume `{}` was attached in the meantime, or its replicas may be out of sync: try again",
                 self.name
             ),
         )
@@ -378,8 +379,8 @@ impl State {
         self.find_mut(selector)
     }
 
-    fn log_volume_event(&mut self, id: VolumeId, time_ms: u64, kind: EventKind, message: String) {
-        self.log_event(Event::new(time_ms, kind, message).of_volume(id, &self.volumes[&id].name));
+    fn log_volume_event(&mut self, id: VolumeId, time_ms: u64, details: EventDetails) {
+        self.log_event(Event::new(time_ms, details).of_volume(id, &self.volumes[&id].name));
     }
 
     fn outcome_of(&self, id: VolumeId) -> Outcome {
@@ -405,7 +406,9 @@ impl State {
             .map(|view| (view.layer, view.cut))
             .eq(with_data.map(|(layer, it)| (*layer, it.cut)));
         if !is_equal || volume.layer != table.head() || *last_number < table.head() || table.uncommitted().is_some() {
-            return Err(format!("the snapshots of volume {id} do not match its table {table:?}"));
+            return Err(format!(
+                "the snapshots of volume {id} do not match its snapshot table {table:?}"
+            ));
         }
         let origin_of = |clone: &VolumeId| self.volumes.get(clone)?.history.origin.map(|it| (it.volume, it.layer));
         let are_clones = snapshots
@@ -413,7 +416,9 @@ impl State {
             .all(|(layer, it)| it.clones.iter().all(|clone| origin_of(clone) == Some((id, *layer))));
         let source = origin.and_then(|origin| self.source_of(&origin));
         if !are_clones || source.is_some_and(|source| !source.clones.contains(&id)) {
-            return Err(format!("volume {id} does not match its clones or its origin"));
+            return Err(format!(
+                "volume {id} is inconsistent with its clones or its origin snapshot"
+            ));
         }
         Ok(())
     }
@@ -443,6 +448,6 @@ fn check_distinct(volumes: impl ExactSizeIterator<Item = VolumeId>) -> Result<()
     }
     Err(Refusal::new(
         Code::InvalidArgument,
-        format!("name 1 to {VOLUMES_AT_ONCE_MAX} snapshots, each of another volume"),
+        format!("specify 1 to {VOLUMES_AT_ONCE_MAX} snapshots, each of a different volume"),
     ))
 }

@@ -9,7 +9,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 use crate::limits::PUBLIC_SNAPSHOTS_MAX;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::EventKind;
+use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -67,8 +67,8 @@ impl State {
         let name = &volume.name;
         if public && !self.is_origin_public(volume) {
             let text = format!(
-                "volume `{name}` is a clone of a private snapshot, which all could read then: run \
-                 `cairn volume flatten {name}` first"
+                "volume `{name}` is a clone of a private snapshot, whose data would become public too: run `cairn \
+                 volume flatten {name}` first"
             );
             return Err(Refusal::new(Code::PrivateOrigin, text));
         }
@@ -76,21 +76,23 @@ impl State {
             return Ok(Outcome::Done);
         }
         if public && self.lookup().public_snapshots >= PUBLIC_SNAPSHOTS_MAX {
-            let text = format!("a cluster has at most {PUBLIC_SNAPSHOTS_MAX} public snapshots: make some private");
+            let text = format!(
+                "the cluster has reached the limit of {PUBLIC_SNAPSHOTS_MAX} public snapshots: make some of them \
+                 private"
+            );
             return Err(Refusal::new(Code::TooMany, text));
         }
         snapshot.public = public;
-        let message = format!(
-            "snapshot `{name}@{}` is {} now",
-            snapshot.name,
-            if public { "public" } else { "private" }
-        );
+        let details = EventDetails::SnapshotSet {
+            snapshot: snapshot.name.clone(),
+            public,
+        };
         self.find_mut(&VolumeRef::Id(id))?
             .1
             .history
             .snapshots
             .insert(layer, snapshot);
-        self.log_volume_event(id, time_ms, EventKind::SnapshotSet, message);
+        self.log_volume_event(id, time_ms, details);
         Ok(Outcome::Done)
     }
 }

@@ -8,7 +8,7 @@ use super::{ClosedHead, RequestId, Snapshot, check_distinct, utc_stamp};
 use crate::limits::UNDONE_KEPT_MS;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::EventKind;
+use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -101,13 +101,14 @@ impl State {
             let is_overtaken = history.rollback.as_ref().is_some_and(|last| last.head > target.head);
             if history.guest_generation > target.generation || is_overtaken {
                 let message = format!(
-                    "volume `{}` was attached or rolled back since this request: look at it, and ask again",
+                    "volume `{}` was attached or rolled back since this request was made: check the volume and try \
+                     again",
                     volume.name
                 );
                 return Err(Refusal::new(Code::StaleGeneration, message));
             }
             if !command.force {
-                volume.check_unused(", or take the disk from it with --force")?;
+                volume.check_unused(", or evict it with --force")?;
             }
             if command.keep_undone {
                 volume.check_snapshot_count()?;
@@ -120,7 +121,12 @@ impl State {
         }
         if command.keep_undone {
             self.check_snapshot_count(command.targets.iter().map(|target| target.volume))
-                .map_err(|it| Refusal::new(it.code, format!("{it}. With --no-undo a rollback takes no snapshot")))
+                .map_err(|it| {
+                    Refusal::new(
+                        it.code,
+                        format!("{it}. Use --no-undo to roll back without taking a snapshot of the current state"),
+                    )
+                })
         } else {
             Ok(())
         }
@@ -132,8 +138,7 @@ impl State {
             let volume = self.volumes.get_mut(&target.volume).expect("it was just found");
             if volume.is_held_for_guest() && !volume.is_evicted() {
                 volume.evict(TAKER, time_ms);
-                let message = format!("a forced rollback takes volume `{}` from its guest", volume.name);
-                self.log_volume_event(target.volume, time_ms, EventKind::TakenOver, message);
+                self.log_volume_event(target.volume, time_ms, EventDetails::RollbackTookOver);
             }
         }
         Ok(Outcome::Done)
@@ -156,14 +161,11 @@ impl State {
                 continue;
             }
             let closed = volume.closed_at_rest()?;
-            let mut message = format!(
-                "volume `{}` was rolled back to `{}`",
-                volume.name,
-                volume.snapshot(target.snapshot)?.name
-            );
+            let snapshot = volume.snapshot(target.snapshot)?.name.clone();
+            let mut undo_snapshot = None;
             if command.keep_undone {
                 let name = volume.history.free_name(&format!("undone-{}", utc_stamp(time_ms)));
-                message += &format!("; snapshot `{name}` has the undone state");
+                undo_snapshot = Some(name.clone());
                 let undone = Snapshot {
                     request: command.id,
                     is_multi_volume: command.targets.len() > 1,
@@ -176,12 +178,19 @@ impl State {
             volume.open_head(target.snapshot, closed, command)?;
             // A guest that reconnected would write its cached data over the restored disk.
             volume.guests.take_disk(TAKER, time_ms);
-            changed.push((target.volume, volume, message));
+            changed.push((
+                target.volume,
+                volume,
+                EventDetails::RolledBack {
+                    snapshot,
+                    undo_snapshot,
+                },
+            ));
         }
-        for (id, volume, message) in changed {
+        for (id, volume, details) in changed {
             self.volumes.insert(id, volume);
             self.reindex_volume(id);
-            self.log_volume_event(id, time_ms, EventKind::RolledBack, message);
+            self.log_volume_event(id, time_ms, details);
         }
         Ok(Outcome::Done)
     }

@@ -13,7 +13,7 @@ use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHO
 use crate::state::backups::JobSpec;
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::EventKind;
+use crate::state::events::EventDetails;
 use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
@@ -188,7 +188,7 @@ impl State {
             .sum::<usize>()
             > SNAPSHOT_LABEL_BYTES_MAX
         {
-            let message = format!("the labels of a snapshot have at most {SNAPSHOT_LABEL_BYTES_MAX} bytes in all");
+            let message = format!("the labels of a snapshot must be at most {SNAPSHOT_LABEL_BYTES_MAX} bytes in total");
             return Err(Refusal::new(Code::InvalidArgument, message));
         }
         for (id, name) in names {
@@ -202,7 +202,7 @@ impl State {
                     "snapshot"
                 };
                 let message = format!(
-                    "there is a {what} `{}@{name}` already: choose another name, or delete that one first",
+                    "{what} `{}@{name}` already exists: choose another name, or delete the existing one first",
                     volume.name
                 );
                 return Err(Refusal::new(Code::NameTaken, message));
@@ -236,7 +236,7 @@ impl State {
         }
         Err(Refusal::new(
             Code::TooMany,
-            format!("a cluster has at most {SNAPSHOTS_MAX} snapshots and bookmarks: delete some first"),
+            format!("the cluster has reached the limit of {SNAPSHOTS_MAX} snapshots and bookmarks: delete some first"),
         ))
     }
 
@@ -251,7 +251,8 @@ impl State {
             return Ok(());
         };
         let message = format!(
-            "{} has a replica of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
+            "{}, which stores a replica of volume `{}`, has less than {percent} % free space: delete snapshots or \
+             volumes first",
             self.describe_device(full),
             self.volumes[&id].name
         );
@@ -304,13 +305,13 @@ impl State {
         let taken = Vec::from_iter(names.iter().map(|(id, _)| (*id, self.volumes[id].layer)));
         self.volumes.extend(changed);
         for (id, name) in names {
-            let how = match details.unfrozen.get(&id) {
-                Some(why) => format!(", but not frozen: {why}"),
-                None if details.freeze => " of a frozen guest".to_string(),
-                None => String::new(),
+            let freeze_failure = details.unfrozen.get(&id).cloned();
+            let event = EventDetails::SnapshotTaken {
+                snapshot: name.to_string(),
+                is_frozen: details.freeze && freeze_failure.is_none(),
+                freeze_failure,
             };
-            let message = format!("snapshot `{}@{name}` was taken{how}", self.volumes[&id].name);
-            self.log_volume_event(id, time_ms, EventKind::SnapshotTaken, message);
+            self.log_volume_event(id, time_ms, event);
         }
         if let Some(order) = &details.job {
             self.queue_for_snapshots(time_ms, by, details.id, order, taken);
@@ -325,7 +326,8 @@ impl Volume {
             return Ok(());
         }
         let message = format!(
-            "volume `{}` has {SNAPSHOTS_PER_VOLUME_MAX} snapshots and bookmarks, which is the limit: delete some first",
+            "volume `{}` has reached the limit of {SNAPSHOTS_PER_VOLUME_MAX} snapshots and bookmarks: delete some \
+             first",
             self.name
         );
         Err(Refusal::new(Code::TooMany, message))
@@ -359,7 +361,10 @@ impl Volume {
             // 2. This volume is rolled back.
             // 3. The snapshots show a combination that never existed at one instant.
             None if new.head != self.layer => {
-                let message = format!("volume `{}` has changed during the snapshot: try again", self.name);
+                let message = format!(
+                    "volume `{}` was changed while the snapshot was being taken: try again",
+                    self.name
+                );
                 return Err(Refusal::new(Code::StaleNumber, message));
             }
             None if new.generation == self.generation => return self.closed_at_rest(),
@@ -368,7 +373,7 @@ impl Volume {
         self.check_held_under(new.generation)?;
         if closed.number != self.history.last_number {
             let message = format!(
-                "attempt {} at a snapshot of `{}` has ended: try again",
+                "attempt {} to take a snapshot of `{}` is no longer active: try again",
                 closed.number, self.name
             );
             return Err(Refusal::new(Code::StaleNumber, message));
@@ -377,7 +382,8 @@ impl Volume {
         // With a cut in a later generation, the next holder would write into the snapshot.
         if closed.cut.generation() != self.generation || closed.size_bytes > self.size_bytes {
             let message = format!(
-                "the client of `{}` names an impossible cut or size: see its log",
+                "the client of volume `{}` reported an invalid write position or size for the snapshot: see the \
+                 client's log",
                 self.name
             );
             return Err(Refusal::new(Code::InvalidArgument, message));

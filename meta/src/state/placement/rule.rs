@@ -37,20 +37,20 @@ impl Obstacle {
     /// Returns the obstacle's stable code, and a phrase that completes a sentence such as "3 devices are …".
     pub(crate) fn text(self) -> (&'static str, &'static str) {
         match self {
-            Obstacle::Member => ("member", "in the group already"),
+            Obstacle::Member => ("member", "already in the replica group"),
             Obstacle::SameDomain => ("failure-domain", "in the failure domain of another replica"),
-            Obstacle::Closer => ("closer", "closer to the other replicas"),
-            Obstacle::Medium => ("medium", "of another medium"),
-            Obstacle::Labels => ("labels", "without the labels of the profile"),
+            Obstacle::Closer => ("closer", "in a failure domain closer to the other replicas"),
+            Obstacle::Medium => ("medium", "of a different medium"),
+            Obstacle::Labels => ("labels", "without the labels that the profile requires"),
             Obstacle::Unusable => ("unusable", "failed or unusable"),
             Obstacle::Full => ("full", "at least 90 % full"),
-            Obstacle::NoRoom => ("no-room", "without room for the replica"),
-            Obstacle::Floors => ("floors", "without room for the floor"),
+            Obstacle::NoRoom => ("no-room", "without enough free space"),
+            Obstacle::Floors => ("floors", "without spare IOPS for the volume's floor"),
             Obstacle::Down => ("down", "down or in maintenance"),
             Obstacle::Draining => ("draining", "draining"),
             Obstacle::NoWeight => ("weight", "at weight 0"),
-            Obstacle::NoGain => ("no-gain", "not empty enough for a replica of this size"),
-            Obstacle::Busy => ("busy", "busy with other replicas"),
+            Obstacle::NoGain => ("no-gain", "too full for the move to improve the balance"),
+            Obstacle::Busy => ("busy", "busy copying other replicas"),
         }
     }
 

@@ -10,7 +10,7 @@ use cairn_proto::replication::{GroupConfig, Provenance};
 use super::{DiscoveredVolume, NO_NODE, NO_RUN};
 use crate::limits::{RECOVERY_STEP, STALE_MAX};
 use crate::state::codec::record;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
 use crate::state::trash::TrashRecord;
@@ -85,11 +85,12 @@ impl State {
         command: &FinishRecovery,
     ) -> Result<Outcome, Refusal> {
         if !self.is_recovering() {
-            let text = "no recovery is under way: `cairn volume adopt` serves a volume that was left out";
+            let text = "no metadata recovery is in progress: use `cairn volume adopt` to bring back a volume that a \
+                 recovery left out";
             return Err(Refusal::new(Code::NotRecovering, text));
         }
         if self.devices.is_empty() && self.recovery.source_ms == 0 {
-            let text = "no device has reported yet: start the nodes, and see that they reach this server";
+            let text = "no device has reported yet: start the storage nodes, and check that they can reach this server";
             return Err(Refusal::new(Code::NotEnoughDevices, text));
         }
         let missing = self.missing_devices();
@@ -108,10 +109,10 @@ impl State {
         for id in Vec::from_iter(self.volumes.keys().copied()) {
             self.link_clones(id);
         }
-        let served = self.volumes.len();
-        let left = self.discovered().len();
-        let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
-        self.log_event(Event::new(time_ms, EventKind::RecoveryFinished, message));
+        let recovered = self.volumes.len() as u64;
+        let left = self.discovered().len() as u64;
+        let details = EventDetails::RecoveryFinished { recovered, left };
+        self.log_event(Event::new(time_ms, details));
         Ok(Outcome::Done)
     }
 
@@ -131,8 +132,7 @@ impl State {
             self.serve(time_ms, id, groups);
             self.link_clones(id);
             let name = &self.volumes[&id].name;
-            let message = format!("volume `{name}` is served again");
-            self.log_event(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
+            self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
@@ -142,20 +142,19 @@ impl State {
         let id = command.volume;
         self.check_is_no_origin(id)?;
         self.check_discovered_unlocked(time_ms, id)?;
-        let (name, what) = match (self.recovery.discovered.remove(&id), self.recovery.newer.remove(&id)) {
-            (Some(found), _) => (found.record.map(|volume| volume.name), "all replicas"),
+        let (name, details) = match (self.recovery.discovered.remove(&id), self.recovery.newer.remove(&id)) {
+            (Some(found), _) => (
+                found.record.map(|volume| volume.name),
+                EventDetails::AllReplicasDiscarded { id },
+            ),
             (None, Some(_)) => (
                 self.volumes.get(&id).map(|volume| volume.name.clone()),
-                "the late replicas",
+                EventDetails::LateReplicasDiscarded { id },
             ),
             (None, None) => return Err(not_listed(id)),
         };
         self.deletions += 1;
-        let event = Event::new(
-            time_ms,
-            EventKind::FoundDiscarded,
-            format!("{what} of volume {id} were discarded"),
-        );
+        let event = Event::new(time_ms, details);
         self.log_event(event.of_volume(id, &name.unwrap_or_default()));
         Ok(Outcome::Done)
     }
@@ -168,7 +167,7 @@ impl State {
             count => format!("and {count} more have"),
         };
         let text = format!(
-            "{} {others} not reported: start the node, or switch the device off and say --lost {}",
+            "{} {others} not reported: start the node, or power off the device and use --lost {}",
             self.describe_device(first),
             first.uuid
         );
@@ -181,9 +180,14 @@ impl State {
         for id in devices {
             self.recovery.lost.insert(id);
             let device = self.devices.get_or_insert_with(id, placeholder_device);
-            (device.state, device.problem) = (DeviceState::Failed, "given up in a recovery".to_string());
-            let message = format!("{} was given up", self.describe_device(&id));
-            self.log_device_event(Event::new(time_ms, EventKind::DeviceFailed, message), id);
+            (device.state, device.problem) = (
+                DeviceState::Failed,
+                "declared lost during a metadata recovery".to_string(),
+            );
+            let details = EventDetails::DeviceDeclaredLost {
+                device: self.device_name(&id),
+            };
+            self.log_device_event(Event::new(time_ms, details), id);
         }
     }
 
@@ -206,7 +210,9 @@ impl State {
             } else {
                 "--accept-loss"
             };
-            let text = format!("too few devices show a replica of volume {id}: bring the others back, or use {way}");
+            let text = format!(
+                "too few devices have reported a replica of volume {id}: bring the other devices online, or use {way}"
+            );
             Refusal::new(Code::NotEnoughDevices, text)
         })
     }
@@ -370,6 +376,7 @@ fn placeholder_device() -> Device {
 }
 
 fn not_listed(id: VolumeId) -> Refusal {
-    let text = format!("volume {id} needs no decision: `cairn meta recover status` lists those that do");
+    let text =
+        format!("volume {id} has no replicas waiting to be adopted or discarded: see `cairn meta recover status`");
     Refusal::new(Code::InvalidArgument, text)
 }

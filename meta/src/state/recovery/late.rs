@@ -6,7 +6,7 @@ use cairn_proto::volume_report::VolumeReport;
 
 use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Group, Holder, State, Volume};
 
 impl State {
@@ -34,14 +34,11 @@ impl State {
             .get_or_insert_with(id, Default::default)
             .insert(device)
         {
-            let device_label = self.describe_device(&device);
+            let details = EventDetails::NewerReplica {
+                device: self.device_name(&device),
+            };
             let name = &self.volumes[&id].name;
-            let message =
-                format!("{device_label} may have a newer replica of volume `{name}` than the one that is served");
-            self.log_device_event(
-                Event::new(time_ms, EventKind::NewerReplica, message).of_volume(id, name),
-                device,
-            );
+            self.log_device_event(Event::new(time_ms, details).of_volume(id, name), device);
         }
     }
 

@@ -39,7 +39,7 @@ use unknown::UnknownIds;
 use crate::limits::GENERATION_STEP;
 use crate::state::Refusal;
 use crate::state::command::VolumeRef;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::map::Map;
 use crate::state::model::{Member, State};
 use crate::state::volumes::not_found;
@@ -145,22 +145,23 @@ impl State {
             lost: BTreeSet::new(),
             ..self.recovery
         };
-        let message = format!("the metadata is being recovered, as incarnation {first}");
-        self.log_event(Event::new(restart.time_ms, EventKind::RecoveryBegan, message));
+        let details = EventDetails::RecoveryBegan { incarnation: first };
+        self.log_event(Event::new(restart.time_ms, details));
         Ok(self)
     }
 
     fn check_recovery_params(&self, restart: &RecoveryParams) -> Result<(), Refusal> {
         if let Some(other) = self.cluster.filter(|cluster| *cluster != restart.cluster) {
             let message = format!(
-                "this metadata is of cluster {other}, not {}: use its credential",
+                "this metadata belongs to cluster {other}, not {}: use a credential of that cluster",
                 restart.cluster
             );
             return Err(Refusal::new(Code::ForeignCluster, message));
         }
         let used = self.incarnation.0.max(self.last_volume).max(self.last_node);
         if restart.incarnation.0 <= used || restart.time_ms < restart.source_ms {
-            let message = "the clock of this host is behind the old metadata: set the clock, and try again";
+            let message =
+                "this host's clock is earlier than the timestamp of the old metadata: correct the clock and try again";
             return Err(Refusal::new(Code::InvalidArgument, message));
         }
         Ok(())
@@ -276,7 +277,7 @@ impl State {
     /// # Errors
     /// `recovering` while a recovery is in progress.
     pub fn check_not_recovering(&self) -> Result<(), Refusal> {
-        let message = "the metadata is being recovered: `cairn meta recover status` says what is left to do";
+        let message = "a metadata recovery is in progress: `cairn meta recover status` shows the remaining steps";
         match self.is_recovering() {
             true => Err(Refusal::new(Code::Recovering, message)),
             false => Ok(()),
@@ -297,7 +298,8 @@ impl State {
     /// metadata recovery found but did not put into service, and that the operator has yet to adopt or discard.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let message = "it has replicas that the recovery has kept: see `cairn meta recover status`";
+        let message = "the node or device has replicas that a metadata recovery has not yet adopted or discarded: \
+             see `cairn meta recover status`";
         if self.kept_copies().any(goes) {
             Err(Refusal::new(Code::HoldsReplicas, message))
         } else {
@@ -316,7 +318,8 @@ impl State {
             true => Refusal::new(
                 Code::Recovering,
                 format!(
-                    "volume {selector} may exist, and is not served: see `cairn status` and `cairn meta recover status`"
+                    "volume {selector} may exist, but has not been recovered after the loss of the metadata: see \
+                     `cairn status` and `cairn meta recover status`"
                 ),
             ),
             false => not_found(selector),
@@ -329,6 +332,6 @@ impl State {
 pub fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,
-        "the metadata was recovered, and the volume's client has not reported yet: try again",
+        "the volume's client has not reconnected since the metadata recovery: try again later",
     )
 }

@@ -11,7 +11,7 @@ use cairn_trust::{Role, Roles};
 use crate::state::access::Caller;
 use crate::state::codec::record;
 use crate::state::command::Command;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventDetails};
 use crate::state::root::{RootChange, RotateRoot};
 use crate::state::{Outcome, Refusal, State};
 
@@ -99,8 +99,11 @@ impl State {
         let principal = self.principal(&command.name)?.clone();
         for key in principal.keys() {
             if self.recovery.unconfirmed.remove(&key).is_some() {
-                let message = format!("credential `{name}` ({key}) was confirmed");
-                self.log_event(Event::new(time_ms, EventKind::PrincipalConfirmed, message));
+                let details = EventDetails::PrincipalConfirmed {
+                    credential: name.clone(),
+                    key,
+                };
+                self.log_event(Event::new(time_ms, details));
             }
         }
         Ok(Outcome::Principal(principal))
@@ -114,8 +117,8 @@ impl State {
         }
         let name = &caller.name;
         let message = format!(
-            "`{name}` has no rights since the recovery of the metadata: on a metadata host, run \
-             `cairn access confirm {name}`"
+            "credential `{name}` is suspended since the metadata recovery: run `cairn access confirm {name}` on a \
+             metadata host"
         );
         Some(host_roles(roles))
             .filter(|left| *left != Roles::default())

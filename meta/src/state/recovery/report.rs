@@ -14,7 +14,7 @@ use super::DiscoveredVolume;
 use crate::limits::{EPOCH_MAX, PRINCIPALS_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
-use crate::state::events::{Event, EventKind};
+use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Holder, State, Volume};
 use crate::state::principals::{Principal, PrincipalProfile};
 use crate::state::{Outcome, Refusal};
@@ -121,7 +121,7 @@ impl State {
     pub(in crate::state) fn note_found(&mut self, time_ms: u64, command: &NoteFound) -> Result<Outcome, Refusal> {
         let device = command.device;
         if command.incarnation != self.incarnation || !self.devices.contains_key(&device) {
-            let message = format!("device {device} is not registered with this incarnation: register it again");
+            let message = format!("device {device} has not registered since the metadata recovery: register it again");
             return Err(Refusal::new(Code::NodeNotFound, message));
         }
         if !self.awaits_replica_report(&device) {
@@ -188,7 +188,7 @@ impl State {
         if command.address.len() > TEXT_BYTES_MAX || !is_valid_report(&report) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("this is no report of volume {id}"),
+                format!("invalid recovery report for volume {id}"),
             ));
         }
         let holder = Holder {
@@ -227,7 +227,7 @@ impl State {
         } else {
             return Err(self.not_served(&VolumeRef::Id(id)));
         };
-        let message = || format!("generation {generation} of volume {id} has ended: attach the volume anew");
+        let message = || format!("attachment generation {generation} of volume {id} is stale: reattach the volume");
         holds
             .then_some(Outcome::Done)
             .ok_or_else(|| Refusal::new(Code::StaleGeneration, message()))
@@ -272,10 +272,11 @@ impl State {
         if !by.is_empty() && super::principals::host_roles(profile.roles) != profile.roles {
             self.recovery.unconfirmed.insert(*key, name.clone());
         }
-        let message = format!("credential `{name}` ({key}) is listed again");
-        self.log_event(
-            Event::new(time_ms, EventKind::PrincipalCreated, message).with_cause("the metadata is being recovered"),
-        );
+        let details = EventDetails::PrincipalReadmitted {
+            credential: name.clone(),
+            key: *key,
+        };
+        self.log_event(Event::new(time_ms, details).with_cause(EventCause::Recovery));
         Ok(Outcome::Done)
     }
 }

@@ -1,0 +1,132 @@
+use cairn_proto::codec::Reader;
+
+use super::render::format_groups;
+use super::*;
+use crate::state::codec::Codec;
+use crate::state::tests::{Fixture, attach, create};
+
+fn encoded(value: &impl Codec) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    value.encode(&mut bytes);
+    bytes
+}
+
+/// Returns a state at `level` in which a volume was created, attached, and taken over by force.
+fn state_with_takeover(level: Level) -> State {
+    let mut fixture = Fixture::new(3);
+    fixture.0.feature_level = level;
+    fixture.apply(create("v", 1 << 30)).unwrap();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    fixture.apply(attach("v", 2, true)).unwrap();
+    fixture.0
+}
+
+fn texts(state: &State) -> Vec<(String, String)> {
+    state
+        .events()
+        .map(|(_, event)| (event.message(), event.cause()))
+        .collect()
+}
+
+#[test]
+fn a_stored_event_contains_no_prose() {
+    let state = state_with_takeover(EVENT_FIELDS_LEVEL);
+    let (_, takeover) = state.events().next_back().unwrap();
+    assert!(takeover.message().contains("took over volume `v` from here"));
+    assert_eq!(takeover.cause(), "the attachment was forced");
+    for (_, event) in state.events_after(state.last_event() - 3) {
+        let stored = String::from_utf8_lossy(&encoded(event)).into_owned();
+        for word in ["volume", "client", "created", "attach", "took", "forced"] {
+            assert!(!stored.contains(word), "{event:?}");
+        }
+    }
+    // The fixture has registered its nodes at level 1, so this state has events of both forms.
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn every_variant_is_rendered_and_survives_encoding() {
+    let mut rendered = std::collections::BTreeSet::new();
+    for (_, event) in samples(EVENT_FIELDS_LEVEL, 1, &mut SchemaFacts::new()).iter() {
+        assert!(!event.message().is_empty(), "{event:?}");
+        assert_eq!(event.cause().is_empty(), event.cause.is_none(), "{event:?}");
+        assert!(rendered.insert((event.message(), event.cause())), "{event:?}");
+        let bytes = encoded(event);
+        let mut reader = Reader::new(&bytes);
+        assert_eq!(Event::decode(&mut reader).as_ref(), Ok(event));
+        assert_eq!(reader.remaining(), 0);
+    }
+}
+
+#[test]
+fn level_1_stores_the_rendered_text_and_survives_a_snapshot() {
+    let mut state = state_with_takeover(Level::FIRST);
+    assert_eq!(texts(&state), texts(&state_with_takeover(EVENT_FIELDS_LEVEL)));
+    state.set_last_event_cause(EventCause::ImportIncomplete);
+    assert!(
+        state
+            .events()
+            .all(|(_, event)| matches!(event.details, EventDetails::Text { .. }))
+    );
+    assert_eq!(State::decode(&state.encode()), Ok(state));
+}
+
+#[test]
+fn the_strings_of_an_event_share_one_limit() {
+    let mut state = State {
+        feature_level: EVENT_FIELDS_LEVEL,
+        ..State::default()
+    };
+    let long = "ä".repeat(EVENT_TEXT_BYTES_MAX);
+    let details = EventDetails::GuestTookOver {
+        guest: long.clone(),
+        previous: long.clone(),
+    };
+    state.log_event(Event::new(1, details).with_cause(EventCause::text(&long)));
+    let (_, event) = state.events().next_back().unwrap();
+    assert!(encoded(event).len() < 2 * EVENT_TEXT_BYTES_MAX + 64);
+    assert!(event.message().len() <= EVENT_TEXT_BYTES_MAX);
+}
+
+#[test]
+fn a_device_is_shown_with_its_short_id_path_and_host() {
+    let device = DeviceName {
+        uuid: DeviceUuid([1; 16]),
+        host: "n1".into(),
+        path: "/dev/sdb".into(),
+    };
+    assert_eq!(device.to_string(), "device 01010101 (/dev/sdb) of node `n1`");
+}
+
+#[test]
+fn groups_are_named_in_runs() {
+    let parts = |numbers: &[u8]| format_groups(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
+    assert_eq!(parts(&[4]), "group 4");
+    assert_eq!(parts(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
+}
+
+#[test]
+fn a_flood_pushes_out_only_its_own_older_events() {
+    let mut state = State::default();
+    let count = EVENTS_STORED_MAX as u64 + 1;
+    for id in 1..=count {
+        let kind = if id == 1 {
+            EventKind::VolumeDeleted
+        } else {
+            EventKind::VolumeSet
+        };
+        let text = "ä".repeat(TEXT_BYTES_MAX * 3);
+        let mut event = Event::new(id, EventDetails::Text { kind, text });
+        event.tenant = if (2..=101).contains(&id) { "quiet" } else { "loud" }.to_string();
+        state.log_event(event);
+    }
+    let ids: Vec<u64> = state.events().map(|(id, _)| id).collect();
+    let loud = (EVENTS_KEPT + RING_EVENTS_KEPT - 100) as u64;
+    assert_eq!(ids, Vec::from_iter((1..=101).chain(count - loud + 1..=count)));
+    assert_eq!((state.last_event(), state.events_after(count - 2).count()), (count, 2));
+    assert!(
+        state
+            .events()
+            .all(|(_, event)| event.message().len() <= TEXT_BYTES_MAX * 2)
+    );
+}

@@ -1,0 +1,98 @@
+//! Declares the enums of `details.rs` together with their encoding, samples and size limit, so that a new variant
+//! cannot lack one of them.
+
+use cairn_api::FreeText;
+
+/// A value whose strings can be shortened, because commands supply them and the state must stay bounded.
+pub(super) trait Truncate {
+    /// Shortens the strings in `self` to `budget` bytes in total, and subtracts their length from `budget`.
+    fn truncate_strings(&mut self, _budget: &mut usize) {}
+}
+
+impl Truncate for String {
+    fn truncate_strings(&mut self, budget: &mut usize) {
+        self.truncate(FreeText(self).truncate(*budget).0.len());
+        *budget -= self.len();
+    }
+}
+
+impl<T: Truncate> Truncate for Option<T> {
+    fn truncate_strings(&mut self, budget: &mut usize) {
+        if let Some(value) = self {
+            value.truncate_strings(budget);
+        }
+    }
+}
+
+/// Implements `Truncate` for structs, given the fields that contain strings.
+macro_rules! truncate_fields {
+    ($($name:ident { $($field:ident)* })*) => {
+        $(impl $crate::state::events::variants::Truncate for $name {
+            fn truncate_strings(&mut self, budget: &mut usize) {
+                $(self.$field.truncate_strings(budget);)*
+            }
+        })*
+    };
+}
+
+/// Defines an enum that is encoded as the variant's one-byte number, followed by its fields in declaration order.
+/// Numbers must never be reused, and a new variant needs a new feature level, because older programs cannot decode it.
+macro_rules! variants {
+    ($(#[$doc:meta])* pub enum $name:ident {
+        $($(#[$variant_doc:meta])* $variant:ident $({ $($field:ident: $type:ty),* })? = $number:literal,)*
+    }) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, Debug)]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant $({ $($field: $type),* })?,)*
+        }
+
+        impl $name {
+            /// Returns one sample of each variant, and adds the variant's number and field order to `facts`.
+            pub(super) fn samples(facts: &mut $crate::state::samples::SchemaFacts) -> Vec<$name> {
+                let layouts = [$(concat!(
+                    stringify!($name), "::", stringify!($variant), " = ", $number, $(":", $(" ", stringify!($field),)*)?
+                ),)*];
+                facts.extend(layouts.map(str::to_string));
+                vec![$($name::$variant $({ $($field: $crate::state::samples::Sample::sample($number, facts)),* })?,)*]
+            }
+        }
+
+        impl $crate::state::samples::Sample for $name {
+            fn sample(_: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {
+                $name::samples(facts).swap_remove(0)
+            }
+        }
+
+        impl $crate::state::codec::Codec for $name {
+            fn encode(&self, out: &mut Vec<u8>) {
+                match self {
+                    $($name::$variant $({ $($field),* })? => {
+                        out.push($number);
+                        $($($crate::state::codec::Codec::encode($field, out);)*)?
+                    })*
+                }
+            }
+
+            fn decode(reader: &mut cairn_proto::codec::Reader<'_>) -> Result<Self, cairn_proto::codec::DecodeError> {
+                match reader.u8()? {
+                    $($number => Ok($name::$variant $({
+                        $($field: $crate::state::codec::Codec::decode(reader)?),*
+                    })?),)*
+                    _ => Err(cairn_proto::codec::DecodeError::Invalid(stringify!($name))),
+                }
+            }
+        }
+
+        impl $crate::state::events::variants::Truncate for $name {
+            fn truncate_strings(&mut self, budget: &mut usize) {
+                match self {
+                    $($name::$variant $({ $($field),* })? => { $($($field.truncate_strings(budget);)*)? })*
+                }
+            }
+        }
+    };
+}
+
+pub(super) use truncate_fields;
+pub(super) use variants;

@@ -8,7 +8,7 @@ use nix::unistd::{Group, User};
 /// This host has no such group. The message includes a hint for the user.
 pub fn group_id(name: &str) -> Result<u32, String> {
     let id = number(name).or_else(|| Some(Group::from_name(name).ok()??.gid.as_raw()));
-    id.ok_or_else(|| format!("this host has no group `{name}`: `getent group` lists its groups"))
+    id.ok_or_else(|| format!("group `{name}` not found on this host: see `getent group`"))
 }
 
 /// Returns the id of the Unix user `name`. A numeric name is taken as the id itself.
@@ -17,7 +17,7 @@ pub fn group_id(name: &str) -> Result<u32, String> {
 /// This host has no such user. The message includes a hint for the user.
 pub fn user_id(name: &str) -> Result<u32, String> {
     let id = number(name).or_else(|| Some(User::from_name(name).ok()??.uid.as_raw()));
-    id.ok_or_else(|| format!("this host has no user `{name}`: `getent passwd` lists its users"))
+    id.ok_or_else(|| format!("user `{name}` not found on this host: see `getent passwd`"))
 }
 
 /// Parses a numeric user or group id. Rejects `u32::MAX`, which `chown` treats as "leave unchanged".

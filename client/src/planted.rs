@@ -20,11 +20,15 @@ pub fn choose() -> Result<(), String> {
     if !BUILT_IN {
         return Ok(());
     }
-    let refused =
-        |message: &str| format!("this build has planted bugs (feature `canary`) and serves nothing: {message}");
+    let refused = |message: &str| {
+        format!(
+            "this is a test build with deliberately injected bugs (feature `canary`), and it refuses to serve: \
+             {message}"
+        )
+    };
     let name = std::env::var(VARIABLE).map_err(|_| {
         refused(&format!(
-            "build it anew with `cargo build`. Only tests name a bug, in {VARIABLE}"
+            "rebuild it with `cargo build`. Only tests select an injected bug, with {VARIABLE}"
         ))
     })?;
     let planted = Planted::named(&name).map_err(|message| refused(&message))?;

@@ -37,17 +37,17 @@ pub fn page_size(limit: u32) -> usize {
 pub fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
     bytes
         .try_into()
-        .map_err(|_| invalid(format!("{what} has {} bytes, not 16", bytes.len())))
+        .map_err(|_| invalid(format!("{what} is {} bytes long, expected 16", bytes.len())))
 }
 
 /// Parses a UUID from `text`. `what` names the field in the error message.
 pub fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Refusal> {
     text.parse()
-        .map_err(|_| invalid(format!("{what} is `{text:.64}`, which is no UUID")))
+        .map_err(|_| invalid(format!("{what} `{text:.64}` is not a valid UUID")))
 }
 
 pub fn request_id(text: &str) -> Result<[u8; 16], Refusal> {
-    parse(text, "the request's id").map(|id: ClientId| id.0)
+    parse(text, "the request id").map(|id: ClientId| id.0)
 }
 
 pub fn uuid_text(bytes: [u8; 16]) -> String {
@@ -60,23 +60,23 @@ pub fn non_empty(text: &str) -> Option<String> {
 }
 
 pub fn client_id(bytes: &[u8]) -> Result<ClientId, Refusal> {
-    uuid(bytes, "the client's id").map(ClientId)
+    uuid(bytes, "the client id").map(ClientId)
 }
 
 pub fn run_id(bytes: &[u8]) -> Result<[u8; 16], Refusal> {
-    uuid(bytes, "the run's id")
+    uuid(bytes, "the process run id")
 }
 
 pub fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, Refusal> {
     if bytes.is_empty() {
         Ok(None)
     } else {
-        uuid(bytes, "the cluster's id").map(|id| Some(ClusterId(id)))
+        uuid(bytes, "the cluster id").map(|id| Some(ClusterId(id)))
     }
 }
 
 pub fn device_id(id: Option<&internal::DeviceId>) -> Result<DeviceId, Refusal> {
-    let id = id.ok_or_else(|| invalid("a device's id is missing"))?;
+    let id = id.ok_or_else(|| invalid("the device id is missing from the request"))?;
     DeviceId::try_from(id).map_err(|error| invalid(error.to_string()))
 }
 
@@ -87,7 +87,7 @@ pub fn device_ids(ids: &[internal::DeviceId]) -> Result<Vec<DeviceId>, Refusal> 
 pub fn generation(number: u32) -> Result<Generation, Refusal> {
     Generation::new(number).ok_or_else(|| {
         invalid(format!(
-            "{number} is no generation: the last one is {}",
+            "{number} is not a valid attachment generation: the maximum is {}",
             Generation::MAX
         ))
     })
@@ -96,15 +96,15 @@ pub fn generation(number: u32) -> Result<Generation, Refusal> {
 pub fn group_index(number: u32) -> Result<GroupIndex, Refusal> {
     u8::try_from(number)
         .map(GroupIndex)
-        .map_err(|_| invalid(format!("there is no group {number}")))
+        .map_err(|_| invalid(format!("group index {number} is out of range")))
 }
 
 pub fn selector(volume: Option<admin::VolumeSelector>) -> Result<VolumeRef, Refusal> {
     match volume.and_then(|volume| volume.by) {
         Some(admin::volume_selector::By::Id(id)) => Ok(VolumeRef::Id(VolumeId(id))),
         Some(admin::volume_selector::By::Name(name)) if name.len() <= 4096 => Ok(VolumeRef::Name(name)),
-        Some(admin::volume_selector::By::Name(_)) => Err(invalid("the volume's name is too long")),
-        None => Err(invalid("say which volume, by id or by name")),
+        Some(admin::volume_selector::By::Name(_)) => Err(invalid("the volume name is too long")),
+        None => Err(invalid("no volume specified: give a volume id or name")),
     }
 }
 
@@ -119,7 +119,7 @@ pub fn spread(number: i32) -> Result<Spread, Refusal> {
         Ok(admin::FailureDomain::Device) => Ok(Spread::Device),
         Ok(admin::FailureDomain::Rack) => Ok(Spread::Rack),
         Ok(admin::FailureDomain::Room) => Ok(Spread::Room),
-        Err(_) => Err(invalid(format!("this version knows no failure domain {number}"))),
+        Err(_) => Err(invalid(format!("failure domain type {number} is not supported by this version of Cairn"))),
     }
 }
 
@@ -153,7 +153,7 @@ pub fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport,
 pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeId, AttachmentReport), Refusal> {
     if report.groups.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
         return Err(invalid(format!(
-            "a report has at most {GROUPS_PER_VOLUME_MAX} groups of a volume"
+            "a report may contain at most {GROUPS_PER_VOLUME_MAX} groups per volume"
         )));
     }
     let groups = report.groups.iter().map(group_report);
@@ -170,7 +170,7 @@ pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeI
 fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupReport), Refusal> {
     if report.members.len() > REPORTED_MEMBERS_MAX {
         return Err(invalid(format!(
-            "a report has at most {REPORTED_MEMBERS_MAX} members of a group"
+            "a report may contain at most {REPORTED_MEMBERS_MAX} replicas per group"
         )));
     }
     let phase = report.phase().to_phase();
@@ -189,7 +189,7 @@ fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupRepo
     let described = GroupReport {
         epoch: Epoch(report.epoch),
         compared_percent: report.compared_percent.min(100) as u8,
-        phase: phase.ok_or_else(|| invalid("say how far the group is"))?,
+        phase: phase.ok_or_else(|| invalid("a group report is missing the required field `phase`"))?,
         members: report.members.iter().map(member).collect::<Result<_, _>>()?,
     };
     Ok((group_index(report.index)?, described))
@@ -594,12 +594,12 @@ pub fn members(cluster: &ClusterView<'_>) -> Vec<admin::Member> {
 /// Returns the id of the current incarnation (the latest formatting) of the device with this UUID. The device may have
 /// been removed from the cluster.
 pub fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
-    let uuid: DeviceUuid = parse(uuid, "a device's UUID")?;
+    let uuid: DeviceUuid = parse(uuid, "the device UUID")?;
     let formats = state
         .devices_with(uuid)
         .filter(|(_, device)| device.state != DeviceState::Replaced);
     let (id, _) = formats.max_by_key(|(_, device)| device.is_in_use()).ok_or_else(|| {
-        let message = format!("there is no device {uuid}: `cairn device list` shows those that exist");
+        let message = format!("device {uuid} not found: see `cairn device list`");
         Refusal::new(Code::DeviceNotFound, message)
     })?;
     Ok(*id)
@@ -616,7 +616,7 @@ pub fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
 
 pub fn found_volume(volume: &internal::FoundVolume) -> Result<VolumeReport, Refusal> {
     VolumeReport::try_from(volume)
-        .map_err(|error| invalid(format!("the report of volume {}: {error}", volume.volume_id)))
+        .map_err(|error| invalid(format!("invalid report for volume {}: {error}", volume.volume_id)))
 }
 
 /// Truncates `text` to `bytes_max` bytes and joins it into one line. Movers forward arbitrary error text from a backup
@@ -639,6 +639,6 @@ pub fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
     if count <= limit {
         Ok(())
     } else {
-        Err(invalid(format!("name at most {limit} snapshots at a time")))
+        Err(invalid(format!("at most {limit} snapshots can be specified per request")))
     }
 }

@@ -75,9 +75,9 @@ impl Backup {
 
 fn explain(error: StateError) -> String {
     match error {
-        StateError::NotAState => "this is no backup that this version of Cairn can read".to_string(),
-        StateError::Checksum => "the backup is damaged: its checksum does not match".to_string(),
-        StateError::Damaged(why) => format!("the backup is damaged: {why}"),
+        StateError::NotAState => "the file is not a metadata backup that this version of Cairn can read".to_string(),
+        StateError::Checksum => "the metadata backup is corrupt: checksum mismatch".to_string(),
+        StateError::Damaged(why) => format!("the metadata backup is corrupt: {why}"),
         other => other.to_string(),
     }
 }

@@ -39,16 +39,16 @@ impl Put for Vec<u8> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input ends in the middle of a value.
-    #[error("it ends too early")]
+    #[error("the encoded data is truncated")]
     Truncated,
     /// The given number of bytes remain after the end of the value.
-    #[error("{0} bytes stand after its end")]
+    #[error("{0} unexpected trailing bytes after the encoded data")]
     TrailingBytes(usize),
     /// A field has a value that the format does not allow.
-    #[error("field `{0}` has a value that is not allowed")]
+    #[error("invalid value in field `{0}`")]
     Invalid(&'static str),
     /// A count or length exceeds its limit.
-    #[error("field `{field}` is {value}, at most {limit} is allowed")]
+    #[error("field `{field}` is {value}, which exceeds the limit of {limit}")]
     TooLarge {
         /// Name of the field.
         field: &'static str,

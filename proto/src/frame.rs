@@ -92,13 +92,13 @@ pub struct FrameHeader {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// The frame does not start with `FRAME_MAGIC`.
-    #[error("not a Cairn peer: the frame starts with {0:02x?}")]
+    #[error("the peer is not using the Cairn protocol: its frame starts with {0:02x?}")]
     Magic([u8; 4]),
     /// The frame's layout version is not supported by this program.
-    #[error("frame version {0} is not known here, only {FRAME_VERSION}: upgrade the older side")]
+    #[error("unsupported frame version {0} (this process supports {FRAME_VERSION}): upgrade the older side")]
     Version(u8),
     /// The header's CRC does not match.
-    #[error("damaged on the way: CRC is {stored:08x}, content has {computed:08x}")]
+    #[error("frame corrupted in transit: expected CRC {stored:08x}, computed {computed:08x}")]
     Crc {
         /// CRC found in the header.
         stored: u32,
@@ -106,10 +106,10 @@ pub enum FrameError {
         computed: u32,
     },
     /// The message type is unknown to this program.
-    #[error("message type 0x{0:02x} is not known here")]
+    #[error("unknown message type 0x{0:02x}")]
     Kind(u8),
     /// The frame's control part (the encoded message) or data part (the block data) exceeds its size limit.
-    #[error("the {part} part is {bytes} bytes long, at most {limit} are allowed")]
+    #[error("the frame's {part} part is {bytes} bytes long, which exceeds the limit of {limit}")]
     TooLong {
         /// Name of the part: `control` or `data`.
         part: &'static str,
@@ -120,17 +120,17 @@ pub enum FrameError {
     },
     /// The length of the frame's block data is not a multiple of the block size, or does not match the number of blocks
     /// that the message describes.
-    #[error("{0} bytes of data do not fit the message")]
+    #[error("the frame's data length ({0} bytes) does not match its message")]
     DataLength(u32),
     /// The frame's control part (the encoded message fields) can't be decoded.
-    #[error("message type 0x{kind:02x}: {error}")]
+    #[error("can't decode a message of type 0x{kind:02x}: {error}")]
     Control {
         /// Message type number.
         kind: u8,
         error: DecodeError,
     },
     /// A header field has an invalid value.
-    #[error("frame header: {0}")]
+    #[error("invalid frame header: {0}")]
     Header(DecodeError),
 }
 

@@ -79,8 +79,8 @@ impl fmt::Display for LevelError {
         let skipped = found.next();
         write!(
             f,
-            "new for it: it skips level {skipped}. Upgrade to a version with level {skipped} first, and run \
-             `cairn upgrade finish`"
+            "new for it: the upgrade would skip level {skipped}. Upgrade to a version with level {skipped} first, \
+             and run `cairn upgrade finish`"
         )
     }
 }

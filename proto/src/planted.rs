@@ -346,7 +346,7 @@ impl Planted {
         let mut all = [Planted::Nothing].iter().chain(Planted::ALL);
         all.find(|planted| planted.name() == name).copied().ok_or_else(|| {
             let all: Vec<&str> = Planted::ALL.iter().map(|planted| planted.name()).collect();
-            format!("`{name}` is no planted bug: there are {}", all.join(", "))
+            format!("unknown injected test bug `{name}`: choose from {}", all.join(", "))
         })
     }
 }

@@ -87,23 +87,24 @@ impl Qos {
             }
             if !(1..rate.burst).contains(&rate.per_second) {
                 return Err(format!(
-                    "a burst of {} {unit} needs a limit below it: change one of them",
+                    "a burst rate of {} {unit} requires a sustained limit that is lower: change the burst rate or \
+                     the limit",
                     rate.burst
                 ));
             }
             if !(1..=BURST_SECONDS_MAX).contains(&rate.burst_seconds) {
-                return Err("let a burst last for 1s to 1d".to_string());
+                return Err("the burst duration must be between 1s and 1d".to_string());
             }
         }
         let limit = self.rates.iops.per_second;
         let floor = self.share.floor_iops;
         if (1..floor).contains(&limit) {
             return Err(format!(
-                "a floor of {floor} IOPS is above the limit of {limit}: change one of them"
+                "the guaranteed minimum (floor) of {floor} IOPS is above the limit of {limit} IOPS: change one of them"
             ));
         }
         if self.share.weight > WEIGHT_MAX {
-            return Err(format!("give a weight of 1 to {WEIGHT_MAX}"));
+            return Err(format!("the QoS weight must be between 1 and {WEIGHT_MAX}"));
         }
         Ok(())
     }

@@ -25,7 +25,7 @@ fn run_in_background<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send +
     let result = BackgroundResult::default();
     let shared = result.clone();
     if let Err(error) = std::thread::Builder::new().spawn(move || shared.set(work()).is_ok()) {
-        tracing::warn!(%error, "can't start a thread to look at a disk");
+        tracing::warn!(%error, "can't start a thread to check a disk's hardware status");
     }
     result
 }
@@ -109,9 +109,13 @@ impl DiskHardware {
 }
 
 fn set_led(file: Option<PathBuf>, on: bool) -> Result<(), String> {
-    let file = file.ok_or("its node knows no light for it")?;
-    fs::write(&file, if on { "1" } else { "0" })
-        .map_err(|error| format!("{error}: its node can't write {}", file.display()))
+    let file = file.ok_or("the node found no locate LED for this device")?;
+    fs::write(&file, if on { "1" } else { "0" }).map_err(|error| {
+        format!(
+            "the node can't write to the LED control file {}: {error}",
+            file.display()
+        )
+    })
 }
 
 fn examine(path: &Path, iops: u32) -> Disk {

@@ -127,7 +127,7 @@ impl Reporter {
             .heartbeat(notice)
             .await
         {
-            tracing::info!(%error, "can't tell the metadata servers that the node stops");
+            tracing::info!(%error, "can't notify the metadata servers that this node is stopping");
         }
     }
 
@@ -168,7 +168,7 @@ impl Reporter {
         match outcome {
             Ok(()) if self.is_meta_unresponsive => {
                 self.is_meta_unresponsive = false;
-                tracing::info!(node = self.name, "the metadata servers answer again");
+                tracing::info!(node = self.name, "the metadata servers are reachable again");
             }
             Ok(()) => {}
             Err(error) => self.handle_error(&error),
@@ -184,7 +184,7 @@ impl Reporter {
                 self.interval = SUPERSEDED_PAUSE;
                 tracing::error!(
                     node = self.name,
-                    "another process has registered as this node: give each node a name of its own ({error})"
+                    "another process has registered under this node's name: give each node a unique name ({error})"
                 );
                 return;
             }
@@ -192,7 +192,10 @@ impl Reporter {
         }
         if !self.is_meta_unresponsive {
             self.is_meta_unresponsive = true;
-            tracing::warn!(node = self.name, %error, "can't tell the metadata servers how the node is; data is served");
+            tracing::warn!(
+                node = self.name, %error,
+                "can't send a heartbeat to the metadata servers; the node continues to serve I/O"
+            );
         }
     }
 
@@ -251,7 +254,7 @@ impl Reporter {
                 self.lost_writes.push(id);
                 tracing::error!(
                     path = %device.path.display(),
-                    "the device has forgotten writes that it had acknowledged: its disk, or its cache, is not reliable"
+                    "the device has lost writes that it had acknowledged: its disk or write cache is unreliable"
                 );
             }
         }
@@ -376,7 +379,10 @@ impl Reporter {
             }
             let drop: Vec<HeldReplica> = response.drop.iter().filter_map(HeldReplica::from_message).collect();
             if !drop.is_empty() {
-                tracing::info!(path = %device.path.display(), replicas = drop.len(), "dropping what nobody needs");
+                tracing::info!(
+                    path = %device.path.display(), replicas = drop.len(),
+                    "deleting replicas that are no longer needed on this device"
+                );
                 thread.drop_replicas(incarnation, drop);
             }
         }
@@ -446,7 +452,7 @@ fn mark_status_stale(last: &mut HostStatus, trouble: Option<&str>, silence: Dura
     if let Some(trouble) = trouble {
         last.failed = Some(trouble.to_string());
     } else if silence >= THREAD_TIMEOUT {
-        let message = || "its thread does not answer: see the log of the kernel".to_string();
+        let message = || "the device's I/O thread is not responding: check the kernel log".to_string();
         last.failed.get_or_insert_with(message);
     }
 }

@@ -98,7 +98,7 @@ impl Node {
         }
         let address = port.address();
         let advertised = &config.advertise;
-        tracing::info!(node = config.name, devices = devices.len(), %address, advertised, "storage node starts");
+        tracing::info!(node = config.name, devices = devices.len(), %address, advertised, "storage node is starting");
         Ok(Node {
             config,
             meta,
@@ -179,7 +179,7 @@ impl Node {
     /// Adds the devices that have become usable since the last call.
     fn add_late_devices(&mut self) {
         while let Ok(device) = self.late_devices.try_recv() {
-            tracing::info!(path = %device.path.display(), "the device can be used now");
+            tracing::info!(path = %device.path.display(), "the device is now online");
             // Replace the failed entry for this configuration slot.
             self.devices.retain(|known| known.index != device.index);
             self.devices.push(device);
@@ -218,12 +218,15 @@ impl Node {
                 if let Phase::Running(thread) | Phase::Opening(thread, _) = &mut device.phase
                     && let Err(error) = thread.join().await
                 {
-                    tracing::warn!(path = %device.path.display(), %error, "the device's thread");
+                    tracing::warn!(
+                        path = %device.path.display(), %error,
+                        "the device's I/O thread exited with an error"
+                    );
                 }
             }
         };
         if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
-            tracing::warn!("a device does not end what it does: leaving it");
+            tracing::warn!("timed out waiting for a device to finish its I/O; shutting down without it");
         }
         tracing::info!(node = self.config.name, "storage node has stopped");
     }
@@ -234,29 +237,30 @@ fn check(config: &NodeConfig) -> Result<(), NodeError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if config.name.is_empty() || config.name.len() > 128 || !config.name.chars().all(is_name_char) {
         return refuse(format!(
-            "`{}` is no name for a node: write 1 to 128 of letters, digits, `-`, `_` and `.`",
+            "`{}` is not a valid node name: use 1 to 128 letters, digits, `-`, `_` or `.`",
             config.name
         ));
     }
     if config.devices.is_empty() || config.devices.len() > DEVICES_MAX {
         return refuse(format!(
-            "a node has 1 to {DEVICES_MAX} devices, {} are given",
+            "a node must have 1 to {DEVICES_MAX} devices, but {} are configured",
             config.devices.len()
         ));
     }
     memory::check(config.memory, config.devices.len(), memory::host_memory()).map_err(NodeError::Config)?;
     config.limits.driver.io_engine.probe().map_err(NodeError::Engine)?;
     if config.meta.endpoints().is_empty() {
-        return refuse("no metadata server is given: give the address of at least one".to_string());
+        return refuse("no metadata server is configured: specify at least one address".to_string());
     }
     if config.listen.ip().is_unspecified() && config.advertise.is_empty() {
         return refuse(format!(
-            "it listens on every address of the machine ({}): say at which one clients reach it",
+            "the node listens on a wildcard address ({}): set `advertise` to the address that clients should connect \
+             to",
             config.listen
         ));
     }
     if !config.advertise.is_empty() && device::split_address(&config.advertise).is_none() {
-        return refuse(format!("`{}` is no address: write host:port", config.advertise));
+        return refuse(format!("`{}` is not a valid address: use host:port", config.advertise));
     }
     Ok(())
 }

@@ -77,9 +77,9 @@ pub struct Damage {
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is damaged: {}. ", self.object, self.reason)?;
+        write!(f, "backup object {} is damaged: {}. ", self.object, self.reason)?;
         match &self.backups[..] {
-            [] => write!(f, "Only an unfinished backup needs it"),
+            [] => write!(f, "Only an unfinished backup is affected"),
             backups => write!(
                 f,
                 "It affects up to {} of backup {}",
@@ -111,14 +111,14 @@ impl VerifyReport {
         let what = match &self.damage[..] {
             [] if self.lost_bytes == 0 => return Ok(()),
             [] => format!(
-                "the backups lack {} bytes that the cluster could not read",
+                "the backups are missing {} bytes that were unreadable in the cluster at backup time",
                 self.lost_bytes
             ),
             [one] => one.to_string(),
-            [first, ..] => format!("{first}. In all, {} objects are damaged", self.damage.len()),
+            [first, ..] => format!("{first}. In total, {} objects are damaged", self.damage.len()),
         };
         Err(Error::new(ErrorKind::Damaged, what)
-            .hint("Make a new backup. `--skip-damaged` restores what is left of a damaged one."))
+            .hint("Create a new backup. Use `--skip-damaged` to restore the intact parts of a damaged backup."))
     }
 }
 

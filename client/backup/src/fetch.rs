@@ -40,7 +40,7 @@ impl<'a> Lister<'a> {
             let page = self.objects.list(self.prefix, self.after.as_deref()).await?;
             let names = self.after.iter().chain(page.objects.iter().map(|object| &object.name));
             if !names.is_sorted_by(|a, b| a < b) || (page.more && page.objects.is_empty()) {
-                return Err(unsuitable_store("does not list in the order of names"));
+                return Err(unsuitable_store("does not list objects sorted by name"));
             }
             self.after = page.objects.last().map(|object| object.name.clone());
             (self.page, self.more) = (page.objects.into_iter(), page.more);

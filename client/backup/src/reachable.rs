@@ -154,9 +154,9 @@ impl Store {
         trouble.map_or(Ok(locked), |trouble| {
             Err(Error::new(
                 ErrorKind::Damaged,
-                format!("can't lock all backups of {}: {trouble}", catalog.owner.name),
+                format!("can't apply the object lock to all backups of {}: {trouble}", catalog.owner.name),
             )
-            .hint("`cairn backup verify` names the damaged backups."))
+            .hint("Run `cairn backup verify` to list the damaged backups."))
         })
     }
 }

@@ -342,7 +342,7 @@ impl GapHandler {
 
     fn lost(&mut self, ranges: Ranges) -> Result<()> {
         self.skip(
-            format!("backup {} lacks {ranges}: the cluster could not read them", self.backup),
+            format!("backup {} is missing {ranges}: that data was unreadable in the cluster at backup time", self.backup),
             ranges,
         )
     }
@@ -350,7 +350,7 @@ impl GapHandler {
     fn skip(&mut self, what: String, ranges: Ranges) -> Result<()> {
         if !self.skip_damaged {
             return Err(Error::new(ErrorKind::Damaged, what)
-                .hint("Use another backup, or add `--skip-damaged` to get zeroes there."));
+                .hint("Use another backup, or add `--skip-damaged` to fill the damaged ranges with zeroes."));
         }
         self.zeroed.append(ranges);
         Ok(())

@@ -89,9 +89,10 @@ impl SeriesFolder<'_> {
             && log.latest_catalog < confirmed
             && !self.store.has_bug(Planted::LogBehindAccepted)
         {
-            let what = format!("the store has lost run {} of series {}", run.number, self.series);
+            let what = format!("the backup store has lost data: committed update {} of backup series {} is missing", run.number, self.series);
             return Err(Error::with_code(ErrorKind::StoreBehind, what)
-                .hint("Find out who has deleted objects. Restore with `--as-of`; go on with a backup with `--full`."));
+                .hint("Find out what deleted objects from the store. Use `--as-of` to restore from an earlier state, \
+                     and run a backup with `--full` to resume backups."));
         }
         let Some(run) = log.latest_catalog else { return Ok(None) };
         let name = run.catalog_name(self.series);
@@ -101,8 +102,9 @@ impl SeriesFolder<'_> {
             // Since the listing, a higher run has finished and a sweep has deleted this catalog.
             Err(FormatError::Missing) => Err(self.superseded()),
             Err(error) => Err(
-                Error::new(ErrorKind::Damaged, format!("the catalog {name} is damaged: {error}")).hint(
-                    "Restore with `--as-of`. To go on from the catalog before it, remove it and back up with `--full`.",
+                Error::new(ErrorKind::Damaged, format!("the backup catalog {name} is damaged: {error}")).hint(
+                    "Restore with `--as-of`. To continue from the previous catalog, delete the damaged one and back \
+                     up with `--full`.",
                 ),
             ),
         }
@@ -164,8 +166,8 @@ impl SeriesFolder<'_> {
 
     fn run_above(self, highest: RunId) -> Result<RunId> {
         if highest.number >= RUN_NUMBER_MAX {
-            let what = format!("no run can follow {}/log/{highest}", self.series);
-            return Err(Error::new(ErrorKind::Damaged, what).hint("Cairn has not written this entry. Remove it."));
+            let what = format!("can't update the backup store: the sequence number of log entry {}/log/{highest} is too high", self.series);
+            return Err(Error::new(ErrorKind::Damaged, what).hint("This entry was not written by Cairn. Delete it from the store."));
         }
         let is_reused = self.store.has_bug(Planted::RunNameReused);
         Ok(RunId {
@@ -176,7 +178,7 @@ impl SeriesFolder<'_> {
 
     fn check_highest(self, log: &Log, run: RunId) -> Result<()> {
         match log.highest().cmp(&Some(run)) {
-            std::cmp::Ordering::Less => Err(unsuitable_store("does not list what was just put")),
+            std::cmp::Ordering::Less => Err(unsuitable_store("does not list an object that was just written")),
             std::cmp::Ordering::Equal => Ok(()),
             std::cmp::Ordering::Greater => Err(self.superseded()),
         }
@@ -185,8 +187,8 @@ impl SeriesFolder<'_> {
     pub(crate) fn superseded(self) -> Error {
         Error::new(
             ErrorKind::Superseded,
-            format!("another job has begun to change series {}", self.series),
+            format!("another job has started modifying backup series {}", self.series),
         )
-        .hint("Try again when it has ended.")
+        .hint("Try again when that job has finished.")
     }
 }

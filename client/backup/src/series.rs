@@ -165,9 +165,9 @@ impl Catalog {
         named.max_by_key(|backup| backup.label.taken_unix_ms).ok_or_else(|| {
             Error::new(
                 ErrorKind::NotFound,
-                format!("there is no backup {}@{name}", self.owner.name),
+                format!("backup {}@{name} not found", self.owner.name),
             )
-            .hint("`cairn backup list` shows the backups.")
+            .hint("Run `cairn backup list` to see the available backups.")
         })
     }
 
@@ -187,7 +187,7 @@ impl Catalog {
         let name = &backup.label.name;
         if name == LATEST || self.find(name).is_ok() {
             return Err(
-                Error::new(ErrorKind::Exists, format!("the name {volume}@{name} is taken"))
+                Error::new(ErrorKind::Exists, format!("a backup named {volume}@{name} already exists"))
                     .hint("Choose another name."),
             );
         }
@@ -195,7 +195,7 @@ impl Catalog {
         if self.backups.len() - dropped.len() >= BACKUPS_MAX {
             return Err(Error::new(
                 ErrorKind::Refused,
-                format!("{volume} has {BACKUPS_MAX} backups in this store"),
+                format!("{volume} has reached the limit of {BACKUPS_MAX} backups in this store"),
             )
             .hint("Delete some with `cairn backup delete`."));
         }
@@ -257,9 +257,9 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
                 .map(|(one, time)| format!("{} (last backup {})", one.series, utc(*time)));
             Err(Error::new(
                 ErrorKind::Usage,
-                format!("several series have the name {name}: {}", join_truncated(each)),
+                format!("the name {name} is ambiguous, it matches several backup series: {}", join_truncated(each)),
             )
-            .hint("Choose one by its id."))
+            .hint("Specify the backup series by its id."))
         }
     }
 }
@@ -286,5 +286,5 @@ pub fn last_complete_group(all: &[Catalog], schedule: &str) -> Option<Uuid> {
 
 fn no_series(name: &str) -> Error {
     Error::new(ErrorKind::NotFound, format!("the store has no backups of {name}"))
-        .hint("`cairn backup list` shows the backups.")
+        .hint("Run `cairn backup list` to see the available backups.")
 }

@@ -71,7 +71,7 @@ impl<'a> Scan<'a> {
         if extents.end <= start || !extents.ranges.is_sorted_by(|a, b| a.end <= b.start) {
             return Err(Error::new(
                 ErrorKind::Failed,
-                format!("the snapshot's extents at byte {start} are not in order"),
+                format!("the snapshot's extents are out of order at byte {start}"),
             ));
         }
         let end = extents.end.min(self.unqueried.end);
@@ -179,7 +179,7 @@ async fn read_blocks(source: &dyn Source, range: Range<u64>) -> Result<Vec<Optio
             None if count == 1 => blocks.push(None),
             None => open.extend([start + count / 2 * BLOCK..end, start..start + count / 2 * BLOCK]),
             Some(data) if data.len() as u64 != end - start => {
-                let what = format!("the snapshot gave {} bytes for the range {start}..{end}", data.len());
+                let what = format!("reading the range {start}..{end} of the snapshot returned an unexpected length of {} bytes", data.len());
                 return Err(Error::new(ErrorKind::Failed, what));
             }
             Some(mut data) => {

@@ -184,7 +184,7 @@ impl Store {
     async fn put_key(&self, keys: &dyn Keys, kek: &str) -> Result<()> {
         let name = self.random_name(&format!("{KEYS}{kek}-"));
         if kek_of(&name) != Some(kek) {
-            return Err(Error::new(ErrorKind::Usage, format!("`{kek}` is no name of a KEK"))
+            return Err(Error::new(ErrorKind::Usage, format!("`{kek}` is not a valid name for a key-encryption key (KEK)"))
                 .hint("Use letters, digits, dots, hyphens and underscores."));
         }
         let (secret, ticket) = keys.for_wrapping(kek).await?;
@@ -195,7 +195,7 @@ impl Store {
         let opened = open_key(&*self.objects, self.id, keys, &name, kek).await?;
         opened
             .map(drop)
-            .map_err(|why| Error::new(ErrorKind::WrongKek, format!("can't use the KEK `{kek}`: {why}")))
+            .map_err(|why| Error::new(ErrorKind::WrongKek, format!("can't use the key-encryption key `{kek}`: {why}")))
     }
 
     async fn try_requests(&self) -> Result<()> {
@@ -204,7 +204,7 @@ impl Store {
         let part = self.objects.get(&name, 3..7).await?;
         self.end_probe(&name).await?;
         if part.as_deref() != Some(&b"3456"[..]) {
-            return Err(unsuitable_store("does not return a range of an object"));
+            return Err(unsuitable_store("does not handle ranged reads correctly"));
         }
         match self.objects.get(&name, 0..1).await? {
             None => Ok(()),
@@ -233,7 +233,7 @@ impl Store {
             }
         }
         self.objects.delete(name).await?;
-        let now = now.ok_or_else(|| unsuitable_store("does not list what was just put"))?;
+        let now = now.ok_or_else(|| unsuitable_store("does not list an object that was just written"))?;
         for other in others {
             if now.saturating_sub(other.modified_unix_ms) > PROBE_ABANDONED_AFTER_MS {
                 self.objects.delete(&other.name).await?;
@@ -256,7 +256,7 @@ impl Store {
         match self.as_of_unix_ms {
             None => Ok(()),
             Some(_) => {
-                Err(Error::new(ErrorKind::Usage, "a past state of a store can't change").hint("Omit `--as-of`."))
+                Err(Error::new(ErrorKind::Usage, "a past state of a backup store is read-only").hint("Omit `--as-of`."))
             }
         }
     }
@@ -274,8 +274,8 @@ pub(crate) fn random<const N: usize>(host: &dyn Host) -> [u8; N] {
 
 /// Builds the error for an object store that violates a guarantee on which the backup protocol depends.
 pub(crate) fn unsuitable_store(how: &str) -> Error {
-    Error::new(ErrorKind::Refused, format!("the store {how}"))
-        .hint("Backups are not safe there. Check the server, and any cache or proxy in front of it.")
+    Error::new(ErrorKind::Refused, format!("the backup store {how}"))
+        .hint("Backups are not safe in this store. Check the server, and any cache or proxy in front of it.")
 }
 
 pub(crate) fn check_texts<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<()> {
@@ -307,16 +307,16 @@ async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
     if objects.get(MARKER, 0..1).await?.is_some() {
         return Err(Error::new(
             ErrorKind::Exists,
-            format!("there is a store already: it has the object {MARKER}"),
+            format!("a backup store already exists at this location (found the object {MARKER})"),
         )
-        .hint("Use it with its KEK, or choose an empty prefix or directory."));
+        .hint("Use the existing store with its key-encryption key, or choose an empty prefix or directory."));
     }
     if found.is_empty() {
         return Ok(());
     }
     Err(Error::new(
         ErrorKind::Exists,
-        format!("other objects are there: {}", join_truncated(found)),
+        format!("the location for the new backup store is not empty, it contains: {}", join_truncated(found)),
     )
     .hint("Choose an empty prefix or directory."))
 }
@@ -324,12 +324,12 @@ async fn check_empty(objects: &dyn ObjectStore) -> Result<()> {
 async fn read_marker(objects: &dyn ObjectStore, expected: Option<Uuid>) -> Result<Uuid> {
     let marker = objects.get(MARKER, 0..SMALL_OBJECT_BYTES_MAX).await?;
     let what = match (marker.as_deref().map(decode_marker).transpose()?, expected) {
-        (None, _) => format!("there is no store: the object {MARKER} is missing"),
-        (Some(id), Some(expected)) if id != expected => format!("the store has the id {id}, not {expected}"),
+        (None, _) => format!("no backup store found at this location: the object {MARKER} is missing"),
+        (Some(id), Some(expected)) if id != expected => format!("the backup store has id {id}, but {expected} was expected"),
         (Some(id), _) => return Ok(id),
     };
     Err(Error::with_code(ErrorKind::StoreMissing, what)
-        .hint("Check the URL, and whether the directory is mounted. Only `cairn store init` makes a store."))
+        .hint("Check the URL, and that the directory is mounted. A new store must be created with `cairn store init`."))
 }
 
 async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Result<StoreKey> {
@@ -345,15 +345,15 @@ async fn find_key(objects: &dyn ObjectStore, id: Uuid, keys: &dyn Keys) -> Resul
     }
     if tried.is_empty() {
         return Err(
-            Error::new(ErrorKind::Damaged, format!("the store has no object under {KEYS}"))
-                .hint("If the bucket keeps versions, restore with `--as-of`."),
+            Error::new(ErrorKind::Damaged, format!("the backup store's encryption keys are missing: no objects found under {KEYS}"))
+                .hint("If the bucket has versioning enabled, restore with `--as-of`."),
         );
     }
     Err(Error::new(
         ErrorKind::WrongKek,
-        format!("no KEK opens the store. Its KEKs are: {}", join_truncated(tried)),
+        format!("no available key-encryption key (KEK) unlocks the backup store. The store's KEKs are: {}", join_truncated(tried)),
     )
-    .hint("Use the KEK that `cairn store init` or the last `cairn store rekey` had."))
+    .hint("Use the key-encryption key that was given to `cairn store init` or to the last `cairn store rekey`."))
 }
 
 /// Unwraps the store key from the key object `name`. The inner error explains why that object could not be used.
@@ -371,7 +371,7 @@ async fn open_key(
     Ok(match keys.for_unwrapping(kek, &wrapped.ticket).await {
         Ok(kek) => wrapped
             .open(id, &kek)
-            .ok_or_else(|| "the given key is another one".to_string()),
+            .ok_or_else(|| "the supplied key does not match".to_string()),
         Err(error) => Err(error.what),
     })
 }

@@ -46,7 +46,7 @@ impl Store {
             // Without a catalog, the leftovers of a failed first run cannot be distinguished from backups whose log was
             // lost.
             return Ok(SweepReport {
-                skipped: Some("the series has no catalog".to_string()),
+                skipped: Some("the backup series has no catalog".to_string()),
                 ..sweep.report
             });
         };
@@ -76,7 +76,7 @@ impl Store {
         sweep.reachable.add(folder, top.manifests()).await?;
         sweep.report.skipped = sweep.unreadable();
         if log.highest() != log.latest_catalog && !self.has_bug(Planted::SweepUnsettled) {
-            sweep.report.skipped = Some("a run has begun and not ended".to_string());
+            sweep.report.skipped = Some("another job on this backup series has started and not finished".to_string());
         }
         if let Some(floor) = floor
             && sweep.report.skipped.is_none()

@@ -30,24 +30,25 @@ use crate::dev::args::Dev;
 use crate::serve::args::ServeCommand;
 
 const AFTER_HELP: &str = "\
-The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,
-then in /etc/cairn: meta.cairn, credential, export.cairn, node.cairn.
-The configuration: --config, CAIRN_CONFIG, ./cairn-data/cairn.toml (which `cairn dev` makes), /etc/cairn/cairn.toml.
+Credential lookup order: --credential, CAIRN_CREDENTIAL, the configuration file, ~/.config/cairn/credential,
+then these files in /etc/cairn: meta.cairn, credential, export.cairn, node.cairn.
+Configuration file lookup order: --config, CAIRN_CONFIG, ./cairn-data/cairn.toml (created by `cairn dev`),
+/etc/cairn/cairn.toml.
 
 Exit codes:
-  0  done
-  1  failed
-  2  the command line or the configuration file is wrong
+  0  success
+  1  general failure
+  2  invalid command line or configuration file
   3  not found: no such volume, snapshot, backup, job, profile, tenant, node, device or export
-  4  exists already
-  5  unreachable: no metadata server, or no majority of them, answered in time
-  6  refused as things are now: in use, too few devices, not confirmed, a missing key
-  7  occupied: a port, a socket or a directory is in use by another process
+  4  already exists
+  5  unreachable: no metadata server responded in time, or the metadata servers have no quorum
+  6  refused in the current state: in use, too few devices, not confirmed, or a key is missing
+  7  busy: a port, socket or directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
   9  damaged: `cairn device inspect` found damage on a device, or a backup is damaged
- 10  denied: no credential, a wrong one, or one whose roles do not allow it
+ 10  permission denied: the credential is missing or invalid, or its roles do not permit the operation
 
-Start a cluster on this machine with `cairn dev`.";
+To start a development cluster on this machine, run `cairn dev`.";
 
 /// Cairn: replicated block storage for virtual machines.
 #[derive(Parser, Debug)]
@@ -60,23 +61,23 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// What every command takes.
+/// Options that every command accepts.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Configuration file; without it CAIRN_CONFIG, ./cairn-data/cairn.toml or /etc/cairn/cairn.toml
+    /// Configuration file; if omitted, CAIRN_CONFIG, ./cairn-data/cairn.toml or /etc/cairn/cairn.toml is used
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) config: Option<PathBuf>,
-    /// Credential file: who asks, and which cluster
+    /// Credential file, which identifies the cluster and authenticates you to it
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) credential: Option<PathBuf>,
-    /// Metadata servers to try instead of those in the credential, HOST:PORT separated by commas
+    /// Metadata servers to contact instead of those listed in the credential, as comma-separated HOST:PORT
     #[arg(long, value_name = "ADDRESSES", global = true, value_delimiter = ',', value_parser = host_port)]
     pub(crate) meta: Vec<String>,
-    /// Print JSON for programs instead of tables for people
+    /// Print machine-readable JSON instead of tables
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// What to log: a level from off to trace, or a filter as `info,cairn_meta=debug`
+    /// Log level, from off to trace, or a log filter such as `info,cairn_meta=debug`
     #[arg(
         long,
         value_name = "FILTER",
@@ -90,20 +91,20 @@ pub(crate) struct Global {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     Dev(Dev),
-    /// Make this host a part of a cluster
+    /// Set up this host: create a new cluster or join an existing one
     #[command(subcommand)]
     Setup(crate::setup::SetupCommand),
     Doctor(crate::setup::Doctor),
-    /// Create, list, show, change, clone, import, export and delete volumes
+    /// Create, list, show, modify, clone, import, export and delete volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Take, list, roll back to and delete snapshots
+    /// Create, list, roll back to and delete snapshots
     #[command(subcommand, after_help = SNAPSHOT_HELP)]
     Snapshot(SnapshotCommand),
-    /// Back up volumes to a store outside the cluster, and restore them
+    /// Back up volumes to an external backup store, and restore them
     #[command(subcommand)]
     Backup(crate::commands::backup::BackupCommand),
-    /// Take snapshots or backups regularly, and delete the old ones
+    /// Schedule periodic snapshots or backups, with automatic deletion of old ones
     #[command(subcommand)]
     Schedule(ScheduleCommand),
     /// List, restore and purge deleted volumes
@@ -115,55 +116,55 @@ pub(crate) enum Command {
     /// List, show, label, scrub, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// List, show, weight, find, drain, remove, inspect and format devices
+    /// List, show, reweight, locate, drain, remove, inspect and format devices
     #[command(
         subcommand,
-        after_help = "To replace a disk: put in the new one, then `drain` and `remove` the old one."
+        after_help = "To replace a disk: install the new one, then `drain` and `remove` the old one."
     )]
     Device(DeviceCommand),
-    /// List and remove exports, which serve volumes to guests
+    /// List and remove exports (the processes that serve volumes to hypervisors)
     #[command(subcommand)]
     Export(ExportCommand),
-    /// Show, pause and resume the balancing of devices
+    /// Show, pause and resume the rebalancing of data across devices
     #[command(subcommand)]
     Balance(BalanceCommand),
-    /// List the versions of all processes, restart hosts in turn, and finish an upgrade
+    /// List the versions of all processes, coordinate rolling restarts, and finalize an upgrade
     Upgrade(UpgradeArgs),
-    /// Create, list, change and delete profiles, which say where volumes are kept
+    /// Create, list, modify and delete profiles (placement rules for volumes)
     #[command(subcommand)]
     Profile(ProfileCommand),
-    /// Create, list, change and delete tenants, which have their own names and quotas
+    /// Create, list, modify and delete tenants, each with its own volume namespace and quotas
     #[command(subcommand)]
     Tenant(TenantCommand),
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]
     Access(AccessCommand),
-    /// Check the audit log of a metadata server
+    /// Verify the audit log of a metadata server
     #[command(subcommand)]
     Audit(AuditCommand),
     Status(Status),
-    /// List problems, and mute those that you know of
+    /// List, mute and unmute cluster health problems
     #[command(subcommand)]
     Health(crate::commands::problems::HealthCommand),
     Events(Events),
     Console(crate::serve::console::Console),
     Top(Top),
-    /// Ask what would happen, and why something does not
+    /// Explain the impact of stopping hosts, pending repairs, or slow volumes
     #[command(subcommand)]
     Explain(ExplainCommand),
-    /// List and change the settings of the cluster
+    /// List and change cluster-wide settings
     #[command(subcommand)]
     Setting(SettingCommand),
-    /// Create, back up or recover a cluster; list and remove metadata servers
+    /// Initialize, back up or recover the cluster metadata; list and remove metadata servers
     #[command(subcommand)]
     Meta(MetaCommand),
-    /// Run a metadata server, a storage node, an export, a mover or a console
+    /// Run a metadata server, storage node, export, backup mover or web console
     #[command(subcommand)]
     Serve(ServeCommand),
-    /// Make keys for encrypted volumes
+    /// Generate key-encryption keys for encrypted volumes
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Manage the buckets and directories that hold backups
+    /// Manage backup stores (S3 buckets or directories)
     #[command(subcommand)]
     Store(crate::commands::store::StoreCommand),
     SupportBundle(SupportBundle),
@@ -171,20 +172,20 @@ pub(crate) enum Command {
     Man(Man),
 }
 
-/// Print a completion script for a shell.
+/// Print a shell completion script.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  source <(cairn completion bash)")]
 pub(crate) struct Completion {
-    /// For which shell
+    /// Shell to generate the script for
     #[arg(value_enum)]
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// Write the manual pages of all commands.
+/// Generate man pages for all commands.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn man /usr/local/share/man/man1")]
 pub(crate) struct Man {
-    /// A directory, which is made if it is missing
+    /// Output directory; created if it does not exist
     pub(crate) dir: PathBuf,
 }
 
@@ -193,7 +194,7 @@ pub(crate) fn host_port(text: &str) -> Result<String, String> {
     let parts = text.trim().rsplit_once(':');
     match parts {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(text.trim().to_string()),
-        _ => Err("write HOST:PORT, as 127.0.0.1:7401".to_string()),
+        _ => Err("expected HOST:PORT, for example 127.0.0.1:7401".to_string()),
     }
 }
 
@@ -343,7 +344,7 @@ mod tests {
         ] {
             refused(&format!("cairn {old}"));
         }
-        assert!(refused("cairn help volume resize").contains("Make a volume larger"));
+        assert!(refused("cairn help volume resize").contains("Increase the size of a volume"));
     }
 
     #[test]

@@ -101,8 +101,8 @@ pub(crate) fn credential(global: &Global, config: &Config) -> Result<LoadedCrede
         crate::members::load_cached(dir, &mut credential);
     }
     if credential.meta.is_empty() {
-        return Err(Failure::usage(format!("{} names no metadata server", path.display()))
-            .hint("Write `meta = [\"HOST:PORT\"]` there, or say --meta HOST:PORT,..."));
+        return Err(Failure::usage(format!("no metadata server address is configured in {}", path.display()))
+            .hint("Set `meta = [\"HOST:PORT\"]` in that file, or pass --meta HOST:PORT,..."));
     }
     Ok(LoadedCredential {
         path,
@@ -119,7 +119,8 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
         }
     }
     Err(Failure::new(FailureKind::Denied, TrustError::NoCertificate.to_string())
-        .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` creates one."))
+        .hint("Start a local cluster with `cairn dev` and select it with --config DIR/cairn.toml, or create a cluster \
+             with `cairn meta init`."))
 }
 
 /// Creates a metadata client for an administration command. If `credential` contains the cluster's root signing key, as

@@ -33,7 +33,7 @@ use serve::args::ServeCommand;
 pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
     concat!(
         env!("CAIRN_VERSION"),
-        " CANARY (a test build with planted bugs: never for data)"
+        " CANARY (a test build with deliberately injected bugs: never use it for real data)"
     )
 } else {
     env!("CAIRN_VERSION")

@@ -137,14 +137,14 @@ pub(crate) fn confirm(prompt: &str, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(FailureKind::Refused, format!("not confirmed: {prompt}"))
-            .hint("There is no terminal to ask on: say --yes if it is meant."));
+        return Err(Failure::new(FailureKind::Refused, format!("confirmation required: {prompt}"))
+            .hint("There is no terminal for the confirmation prompt. Pass --yes to confirm."));
     }
     eprint!("{} [y/N] ", FreeText(prompt).escaped());
     let mut reply = String::new();
     io::stdin()
         .read_line(&mut reply)
-        .map_err(|error| Failure::failed(format!("can't read the answer: {error}")))?;
+        .map_err(|error| Failure::failed(format!("can't read the confirmation from the terminal: {error}")))?;
     if matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
         Ok(())
     } else {

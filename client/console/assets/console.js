@@ -33,7 +33,7 @@ async function follow() {
       heard = Date.now();
     } catch {
       const banner = document.getElementById("lost");
-      banner.textContent = `The console does not answer. This page is from ${new Date(heard).toLocaleString()}.`;
+      banner.textContent = `The console is not responding. Last updated: ${new Date(heard).toLocaleString()}.`;
       banner.hidden = false;
       document.getElementById("main").classList.add("stale");
     }

@@ -85,14 +85,14 @@ impl Auth {
         let host = header(request.headers(), "host").unwrap_or_default();
         let scheme = match &self.sign_in {
             SignIn::Once(_) if is_loopback_host(host) => "http",
-            SignIn::Once(_) => return Err("this console has no other name: ask for localhost or 127.0.0.1\n"),
+            SignIn::Once(_) => return Err("invalid host name: open the console at localhost or 127.0.0.1\n"),
             SignIn::Team(tls, _) if tls.is_valid_for(host) => "https",
-            SignIn::Team(..) => return Err("this console has no other name: ask for one in its certificate\n"),
+            SignIn::Team(..) => return Err("invalid host name: use a name from the console's TLS certificate\n"),
         };
         match header(request.headers(), "origin") {
             None if request.method() == Method::GET => Ok(()),
             Some(origin) if origin == format!("{scheme}://{host}") => Ok(()),
-            _ => Err("this request has a foreign origin: use the console's own pages\n"),
+            _ => Err("cross-origin request refused: use the console's own pages\n"),
         }
     }
 
@@ -115,7 +115,7 @@ impl Auth {
             return self.prompt_for_token(!shown.is_empty());
         }
         *token = self.sign_in.next_token(self.address);
-        tracing::info!(%from, "a browser has signed in");
+        tracing::info!(%from, "console sign-in succeeded");
         let session = secret::<32>();
         let mut sessions = lock(&self.sessions);
         sessions.push_front((TokenHash::of(session.as_bytes()), Instant::now()));
@@ -138,11 +138,12 @@ impl Auth {
                     button.primary { "Sign in" }
                 }
             } @else {
-                p { "Open the newest address in the terminal where the console runs. Each address works once." }
+                p { "To sign in, open the latest URL printed in the terminal where the console is running. Each URL \
+                     works only once." }
             }
             // The browser omits the `SameSite=Strict` cookie when following a link from another site, so offer a
             // same-site link.
-            @if !was_wrong { p.dim { "Signed in already? " a href="" { "Continue" } } }
+            @if !was_wrong { p.dim { "Already signed in? " a href="" { "Continue" } } }
         })
     }
 }
@@ -184,6 +185,6 @@ impl Policy for Auth {
     }
 
     fn refuse_plain(&self, _: SocketAddr) -> Response {
-        (StatusCode::BAD_REQUEST, "this console speaks TLS: use https://\n").into_response()
+        (StatusCode::BAD_REQUEST, "this console requires TLS: use https://\n").into_response()
     }
 }

@@ -23,7 +23,7 @@ pub(crate) type QueryResult<T> = Result<Arc<T>, Failure>;
 type Value = Arc<dyn Any + Send + Sync>;
 type QueryFuture = Boxed<'static, Result<Value, ClientError>>;
 
-const STATUS: &str = "see how the cluster is";
+const STATUS: &str = "get the cluster status";
 
 #[derive(Default)]
 pub(crate) struct ResponseCache {
@@ -111,7 +111,7 @@ pub(crate) struct PageContext<'a> {
 }
 
 fn no_response() -> Failure {
-    Failure::new(FailureKind::Unreachable, "the metadata servers have not answered yet")
+    Failure::new(FailureKind::Unreachable, "the metadata servers have not responded yet")
 }
 
 impl<'a> PageContext<'a> {

@@ -136,7 +136,7 @@ macro_rules! query {
 fn denied() -> Failure {
     Failure::new(
         FailureKind::Denied,
-        "the roles of this console's credential do not allow this",
+        "permission denied: the roles of the console's credential do not allow this action",
     )
 }
 
@@ -174,7 +174,7 @@ impl PageContext<'_> {
 
     pub(crate) async fn series(&self, volume: &str) -> QueryResult<ListSeriesResponse> {
         self.require("ListSeries")?;
-        self.query(&format!("list the last backups {volume}"), |meta| {
+        self.query(&format!("list the latest backups {volume}"), |meta| {
             series(meta, selector(volume))
         })
         .await
@@ -191,7 +191,7 @@ impl PageContext<'_> {
         self.require("ListJobs")?;
         let request = Default::default();
         match open {
-            true => query!(self, "list the open jobs", all_jobs(open)),
+            true => query!(self, "list the unfinished jobs", all_jobs(open)),
             false => query!(self, "list the jobs", list_jobs(request)),
         }
     }
@@ -219,7 +219,7 @@ impl PageContext<'_> {
     pub(crate) async fn balance(&self) -> QueryResult<Balance> {
         self.require("GetBalance")?;
         let request = Default::default();
-        query!(self, "look at balancing", get_balance(request))
+        query!(self, "get the rebalancing status", get_balance(request))
     }
 
     pub(crate) async fn events(&self, volume: &str, limit: usize) -> QueryResult<ListEventsResponse> {
@@ -243,7 +243,7 @@ impl PageContext<'_> {
         };
         query!(
             self,
-            &format!("get the last hour {volume} {device}"),
+            &format!("get the last hour's I/O statistics {volume} {device}"),
             get_load_history(request)
         )
     }
@@ -264,7 +264,7 @@ impl PageContext<'_> {
 
     pub(crate) async fn device_loads(&self) -> QueryResult<BTreeMap<String, DeviceLoad>> {
         self.require("ListDeviceLoads")?;
-        self.query("list the load of devices", device_loads).await
+        self.query("get the I/O load of the devices", device_loads).await
     }
 
     pub(crate) async fn explain_slow(&self, volume: &str) -> QueryResult<SlowExplanation> {
@@ -272,7 +272,7 @@ impl PageContext<'_> {
         let request = ExplainSlowRequest {
             volume: selector(volume),
         };
-        query!(self, &format!("find out what is slow {volume}"), explain_slow(request))
+        query!(self, &format!("analyze slow I/O {volume}"), explain_slow(request))
     }
 
     pub(crate) async fn explain_heal(&self, volume: &str) -> QueryResult<ExplainHealResponse> {
@@ -282,7 +282,7 @@ impl PageContext<'_> {
         };
         query!(
             self,
-            &format!("find out what healing waits for {volume}"),
+            &format!("get the status of pending repairs {volume}"),
             explain_heal(request)
         )
     }

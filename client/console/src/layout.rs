@@ -52,8 +52,8 @@ impl Page {
     pub(crate) fn failed(failure: Failure) -> Page {
         let (code, title) = match failure.kind {
             FailureKind::NotFound => (StatusCode::NOT_FOUND, "Not found"),
-            FailureKind::Denied => (StatusCode::FORBIDDEN, "Not allowed"),
-            FailureKind::Unreachable => (StatusCode::SERVICE_UNAVAILABLE, "No answer yet"),
+            FailureKind::Denied => (StatusCode::FORBIDDEN, "Permission denied"),
+            FailureKind::Unreachable => (StatusCode::SERVICE_UNAVAILABLE, "No response from the cluster yet"),
             _ => (StatusCode::BAD_REQUEST, "Refused"),
         };
         let body = html! { (widgets::heading(title, "", "")) section.card { (widgets::failure(&failure)) } };
@@ -68,7 +68,7 @@ pub(crate) fn render(visit: &PageContext<'_>, page: Page) -> Response {
     // Do not auto-reload pages with input fields: a reload would discard what the user has typed.
     let reloads = page.is_live && !page.body.0.contains("<input");
     let body = html! { body data-live[page.is_live] {
-        a.skip href="#main" { "Skip to the content" }
+        a.skip href="#main" { "Skip to content" }
         (sidebar(visit, &page))
         main id="main" .stale[visit.outage.is_some() && page.is_live] {
             div.banners {
@@ -85,14 +85,14 @@ pub(crate) fn render(visit: &PageContext<'_>, page: Page) -> Response {
 fn unreachable_banner(visit: &PageContext<'_>) -> Markup {
     html! { @if visit.outage.as_ref().is_some_and(|it| it.kind != FailureKind::Denied) {
         div.banner.bad id="away" {
-            b { "The metadata servers do not answer. " }
+            b { "The metadata servers are not responding. " }
             @if visit.status.is_ok() {
-                "This is what the console knew " (text::span(visit.age().as_millis() as u64)) " ago. "
+                "Showing cached data from " (text::span(visit.age().as_millis() as u64)) " ago. "
             }
             a href="problem?code=no-leader" { "What to do" }
             p.dim {
-                "No leader answers at " (visit.console.config.meta.endpoints().join(", "))
-                ". Volumes that are in use go on meanwhile."
+                "No leader is responding at " (visit.console.config.meta.endpoints().join(", "))
+                ". Volumes that are already in use continue to serve I/O."
             }
         }
     } }
@@ -112,7 +112,7 @@ fn sidebar(visit: &PageContext<'_>, page: &Page) -> Markup {
         } } }
         footer {
             p.age {
-                @if visit.age() > 2 * LONG_WAIT { "Figures up to " (text::span(visit.age().as_millis() as u64)) " old" }
+                @if visit.age() > 2 * LONG_WAIT { "Data is up to " (text::span(visit.age().as_millis() as u64)) " old" }
             }
             p { b { (key.claims.name) } span { (key.claims.roles.to_string()) } }
             form method="post" action="sign-out" { button { "Sign out" } }

@@ -27,16 +27,16 @@ impl Tls {
     pub fn load(chain_file: &Path, key_file: &Path) -> Result<Tls, Failure> {
         let unusable = |path: &Path, why: &dyn Display| {
             Failure::usage(format!("can't use {} for TLS: {why}", path.display()))
-                .hint("Name a certificate and its ECDSA or RSA key, both as PEM.")
+                .hint("Specify a certificate and its ECDSA or RSA private key, both in PEM format.")
         };
         let chain = CertificateDer::pem_file_iter(chain_file).and_then(|all| all.collect::<Result<Vec<_>, _>>());
         let chain = chain.map_err(|error| unusable(chain_file, &error))?;
         let certificate = chain
             .first()
             .cloned()
-            .ok_or_else(|| unusable(chain_file, &"it has no certificate"))?;
+            .ok_or_else(|| unusable(chain_file, &"the file contains no certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(&secret_file::read(key_file)?)
-            .map_err(|_| unusable(key_file, &"it has no key"))?;
+            .map_err(|_| unusable(key_file, &"the file contains no private key"))?;
         #[expect(
             deprecated,
             reason = "`ring` has no post-quantum key exchange, here as on all other ports"

@@ -28,7 +28,7 @@ pub(crate) fn strip(mut client: UnixStream) -> DuplexStream {
         let (from_client, mut to_client) = client.split();
         let (mut from_server, to_server) = tokio::io::split(server);
         tokio::select! {
-            Err(error) = relay(BufReader::new(from_client), to_server) => tracing::debug!("a client has left: {error}"),
+            Err(error) = relay(BufReader::new(from_client), to_server) => tracing::debug!("CSI client disconnected: {error}"),
             _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
         }
     });
@@ -128,7 +128,7 @@ fn rewrite(decoder: &mut Decoder<'_>, block: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a frame is malformed or too large")
+    io::Error::new(io::ErrorKind::InvalidData, "malformed or oversized HTTP/2 frame")
 }
 
 #[cfg(test)]

@@ -101,10 +101,11 @@ impl Capability {
             }
         };
         let why = match mode {
-            Mode::Unknown => "use a mode for one node, such as SINGLE_NODE_WRITER",
-            Mode::MultiNodeSingleWriter => "the readers' caches would go stale. Let them read a clone",
+            Mode::Unknown => "use a single-node access mode, such as SINGLE_NODE_WRITER",
+            Mode::MultiNodeSingleWriter => "readers on other nodes would see stale cached data. Give them a clone of the volume instead",
             Mode::MultiNodeMultiWriter if mount.is_some() => {
-                "only one node may mount ext4 or XFS. Use a mode for one node, or a raw block volume for KubeVirt"
+                "ext4 and XFS can be mounted on only one node. Use a single-node access mode, or a raw block volume \
+                 for KubeVirt"
             }
             _ => return Ok(Capability { mode, mount }),
         };

@@ -8,7 +8,7 @@ pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Returns an `INVALID_ARGUMENT` status saying that the required `field` is missing.
 pub fn missing(field: &str) -> Status {
-    Status::invalid_argument(format!("the request lacks `{field}`"))
+    Status::invalid_argument(format!("the required field `{field}` is missing from the request"))
 }
 
 /// Returns `text`, the value of the required request field `field`, after checking that it is not empty.

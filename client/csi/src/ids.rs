@@ -106,6 +106,6 @@ impl fmt::Display for GroupHandle {
 
 fn unknown(noun: &str, text: &str, form: &str) -> Status {
     Status::not_found(format!(
-        "there is no {noun} `{text:.128}`: Cairn's ids have the form {form}"
+        "{noun} `{text:.128}` not found: Cairn ids have the form {form}"
     ))
 }

@@ -71,14 +71,14 @@ impl VolumeLocks {
         let task = tokio::spawn(async move {
             let result = work.await;
             match &result {
-                Ok(_) => tracing::info!("{} of `{}` is done", call.name, turn.0.key),
-                Err(status) => tracing::warn!("{} of `{}` has failed: {}", call.name, turn.0.key, status.message()),
+                Ok(_) => tracing::info!("{} of `{}` succeeded", call.name, turn.0.key),
+                Err(status) => tracing::warn!("{} of `{}` failed: {}", call.name, turn.0.key, status.message()),
             }
             result
         });
         match timeout_at(call.deadline, task).await {
             Ok(Ok(result)) => result.map(Response::new),
-            Ok(Err(error)) => Err(Status::internal(format!("{} has failed: {error}", call.name))),
+            Ok(Err(error)) => Err(Status::internal(format!("{} failed: {error}", call.name))),
             Err(_) => Err(pending(&key, &seen)),
         }
     }
@@ -96,14 +96,14 @@ impl VolumeLocks {
                     Some(other) => other.clone(),
                     None if all.len() >= TURNS_MAX => {
                         return Err(Status::unavailable(format!(
-                            "{TURNS_MAX} calls are under way: try again"
+                            "too many CSI calls are in progress (limit {TURNS_MAX}): try again"
                         )));
                     }
                     None => {
                         let (work, seen) = watch::channel(WorkStatus {
                             call: call.name,
                             since: Instant::now(),
-                            waits_for: "its first step".into(),
+                            waits_for: "its first step to complete".into(),
                         });
                         all.insert(key.into(), seen);
                         let turns = self.clone();
@@ -146,7 +146,7 @@ fn pending(key: &str, seen: &watch::Receiver<WorkStatus>) -> Status {
     let WorkStatus { call, since, waits_for } = &*seen.borrow();
     let seconds = since.elapsed().as_secs();
     Status::aborted(format!(
-        "{call} of `{key}` began {seconds} s ago, and waits for {waits_for}"
+        "{call} of `{key}` has been in progress for {seconds} s, and is waiting for {waits_for}"
     ))
 }
 

@@ -1,22 +1,22 @@
-# Runs Cairn's CSI plugin on each client of Nomad. See client/guide/use/nomad.md.
+# Runs Cairn's CSI plugin on each Nomad client. See client/guide/use/nomad.md.
 
 variable "data_dir" {
-  description = "The data_dir of Nomad's clients"
+  description = "The data_dir of the Nomad clients"
   default     = "/opt/nomad/data"
 }
 
 variable "cairn" {
-  description = "The program"
+  description = "The path of the cairn binary"
   default     = "/usr/bin/cairn"
 }
 
 variable "credential" {
-  description = "A credential with role provisioner, on each client"
+  description = "The path of a credential file with the role provisioner, on each client"
   default     = "/etc/cairn/csi.cairn"
 }
 
 variable "flags" {
-  description = "Further flags of `cairn csi`"
+  description = "Additional flags for `cairn csi`"
   type        = list(string)
   default     = []
 }
@@ -30,7 +30,7 @@ job "cairn-csi" {
 
       config {
         command = var.cairn
-        # Nomad names the socket in CSI_ENDPOINT.
+        # Nomad passes the socket path in CSI_ENDPOINT.
         args = concat(
           ["csi", "--controller", "--credential", var.credential, "--node", "${node.unique.name}"],
           var.flags,

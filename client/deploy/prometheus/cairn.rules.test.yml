@@ -1,5 +1,5 @@
 # promtool test rules cairn.rules.test.yml
-# Each alert waits for its time, fires, and ends with its problem.
+# Each alert stays pending for its `for` duration, fires, and resolves when its problem clears.
 rule_files: [cairn.rules.yml]
 tests:
   - interval: 1m
@@ -14,7 +14,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: no-leader, severity: critical}
             exp_annotations:
-              summary: No majority of the metadata servers runs, or they can't reach each other
+              summary: The metadata servers have no quorum because a majority is down or they can't reach each other
               runbook: operate/troubleshooting.md#no-leader
   - interval: 1m
     input_series:
@@ -28,7 +28,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: no-leader, severity: critical}
             exp_annotations:
-              summary: No majority of the metadata servers runs, or they can't reach each other
+              summary: The metadata servers have no quorum because a majority is down or they can't reach each other
               runbook: operate/troubleshooting.md#no-leader
   - interval: 1m
     input_series:
@@ -41,7 +41,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: health-unknown, severity: warning}
             exp_annotations:
-              summary: A new leader has not heard everybody yet, or the leader does not answer
+              summary: Cluster health is unknown (the metadata leader is not responding, or was just elected)
               runbook: operate/troubleshooting.md#health-unknown
   - interval: 1m
     input_series:
@@ -54,7 +54,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
             exp_annotations:
-              summary: The metadata servers belong to another cluster than the nodes and exports, or to an older incarnation
+              summary: Nodes or exports reach metadata servers of a different cluster, or from before a recovery
               runbook: operate/troubleshooting.md#wrong-cluster
   - interval: 1m
     input_series:
@@ -67,7 +67,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: wrong-cluster, severity: critical}
             exp_annotations:
-              summary: The metadata servers belong to another cluster than the nodes and exports, or to an older incarnation
+              summary: Nodes or exports reach metadata servers of a different cluster, or from before a recovery
               runbook: operate/troubleshooting.md#wrong-cluster
   - interval: 1m
     input_series:
@@ -80,7 +80,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: meta-down, severity: warning}
             exp_annotations:
-              summary: A metadata server does not answer the leader
+              summary: A metadata server is not responding to the leader
               runbook: operate/troubleshooting.md#meta-down
   - interval: 1m
     input_series:
@@ -106,7 +106,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: meta-slow, severity: warning}
             exp_annotations:
-              summary: Each recent change of the metadata took over 0.5 s
+              summary: Metadata commits are slow (every recent commit took more than 0.5 s)
               runbook: operate/troubleshooting.md#meta-slow
   - interval: 1m
     input_series:
@@ -119,7 +119,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: clock-wrong, severity: warning}
             exp_annotations:
-              summary: The clock of a metadata server differs from the others
+              summary: Clock skew detected between the metadata servers
               runbook: operate/troubleshooting.md#clock-wrong
   - interval: 1m
     input_series:
@@ -132,7 +132,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: backup-old, severity: warning}
             exp_annotations:
-              summary: The leader has written no backup of the metadata for 26 hours
+              summary: The cluster metadata has not been backed up for 26 hours
               runbook: operate/troubleshooting.md#backup-old
   - interval: 1m
     input_series:
@@ -145,7 +145,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: no-mover, severity: warning}
             exp_annotations:
-              summary: No running mover has a store that is needed
+              summary: No running backup mover is configured for a store that a job or schedule needs
               runbook: operate/troubleshooting.md#no-mover
   - interval: 1m
     input_series:
@@ -158,7 +158,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: backup-failing, severity: warning}
             exp_annotations:
-              summary: The last backup of a volume, or the last sweep, has failed
+              summary: The last backup of a volume, or the last sweep (garbage collection) of a backup store, failed
               runbook: operate/troubleshooting.md#backup-failing
   - interval: 1m
     input_series:
@@ -171,7 +171,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: backup-late, severity: warning}
             exp_annotations:
-              summary: A backup is older than two intervals of its schedule
+              summary: The latest backup of a volume is older than two intervals of its schedule
               runbook: operate/troubleshooting.md#backup-late
   - interval: 1m
     input_series:
@@ -184,7 +184,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: backup-damaged, severity: warning}
             exp_annotations:
-              summary: A backup is damaged, or lacks blocks
+              summary: A backup is damaged or is missing blocks
               runbook: operate/troubleshooting.md#backup-damaged
   - interval: 1m
     input_series:
@@ -197,7 +197,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: node-down, severity: warning}
             exp_annotations:
-              summary: A storage node sends no heartbeat
+              summary: A storage node is down (no heartbeat)
               runbook: operate/troubleshooting.md#node-down
   - interval: 1m
     input_series:
@@ -210,7 +210,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: node-without-device, severity: warning}
             exp_annotations:
-              summary: A node runs, but has no device in use
+              summary: A storage node is running but has no device in use
               runbook: operate/troubleshooting.md#node-without-device
   - interval: 1m
     input_series:
@@ -223,7 +223,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-down, severity: warning}
             exp_annotations:
-              summary: A node is up, but does not serve one of its devices
+              summary: A device is down although its storage node is up
               runbook: operate/troubleshooting.md#device-down
   - interval: 1m
     input_series:
@@ -236,7 +236,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-failed, severity: warning}
             exp_annotations:
-              summary: A device can't acknowledge writes, or has not answered for 60 s
+              summary: A device can't complete writes, or has not responded for 60 s
               runbook: operate/troubleshooting.md#device-failed
   - interval: 1m
     input_series:
@@ -249,7 +249,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-lost-writes, severity: critical}
             exp_annotations:
-              summary: A device came back without writes that it had acknowledged
+              summary: A device came back online without writes that it had acknowledged
               runbook: operate/troubleshooting.md#device-lost-writes
   - interval: 1m
     input_series:
@@ -262,7 +262,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-revoked, severity: warning}
             exp_annotations:
-              summary: The credential of a device's node was revoked, and the device still has replicas
+              summary: A device still holds replicas, but the credential of its node was revoked
               runbook: operate/troubleshooting.md#device-revoked
   - interval: 1m
     input_series:
@@ -275,7 +275,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-damaged, severity: warning}
             exp_annotations:
-              summary: A device has blocks, or parts of its own metadata, that can't be read as they were written
+              summary: A device has corrupt or unreadable data blocks or metadata
               runbook: operate/troubleshooting.md#device-damaged
   - interval: 1m
     input_series:
@@ -301,7 +301,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: pool-full, severity: critical}
             exp_annotations:
-              summary: A device is 95 % full, or too few devices of a medium are below 90 % to take a new volume
+              summary: A device is 95 % full, or too few devices of a medium are below 90 % to place a new volume
               runbook: operate/troubleshooting.md#pool-full
   - interval: 1m
     input_series:
@@ -314,7 +314,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: replicas-misplaced, severity: warning}
             exp_annotations:
-              summary: A profile, a label or a medium has changed, and no device can take the replicas that do not fit any more
+              summary: Replicas no longer match their profile, labels or medium, and no suitable device is available
               runbook: operate/troubleshooting.md#replicas-misplaced
   - interval: 1m
     input_series:
@@ -327,7 +327,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: scrub-overdue, severity: warning}
             exp_annotations:
-              summary: A scrub has not ended within scrub_interval
+              summary: A device scrub did not finish within scrub_interval
               runbook: operate/troubleshooting.md#scrub-overdue
   - interval: 1m
     input_series:
@@ -340,7 +340,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volumes-unavailable, severity: critical}
             exp_annotations:
-              summary: Too few replicas of a volume can be reached for a write quorum
+              summary: A volume is unavailable because too few replicas are reachable for a write quorum
               runbook: operate/troubleshooting.md#volumes-unavailable
   - interval: 1m
     input_series:
@@ -353,7 +353,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: one-replica-left, severity: critical}
             exp_annotations:
-              summary: A volume should have several replicas, and only one is in sync and within reach
+              summary: A replicated volume has only one replica that is in sync and reachable
               runbook: operate/troubleshooting.md#one-replica-left
   # The leader changes meanwhile.
   - interval: 1m
@@ -368,7 +368,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volumes-degraded, severity: warning}
             exp_annotations:
-              summary: A volume has fewer replicas in sync than it should
+              summary: A volume is degraded (fewer replicas in sync than configured)
               runbook: operate/troubleshooting.md#volumes-degraded
   - interval: 1m
     input_series:
@@ -381,7 +381,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: no-spare, severity: warning}
             exp_annotations:
-              summary: A replica is lost, and no device in another failure domain has room for it
+              summary: A lost replica can't be rebuilt because no device in another failure domain has enough free space
               runbook: operate/troubleshooting.md#no-spare
   - interval: 1m
     input_series:
@@ -394,7 +394,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volumes-damaged, severity: warning}
             exp_annotations:
-              summary: Blocks of a volume are damaged on some device, and are not repaired yet
+              summary: A volume has corrupt blocks on a device that are not repaired yet
               runbook: operate/troubleshooting.md#volumes-damaged
   - interval: 1m
     input_series:
@@ -407,7 +407,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: repair-worker-at-work, severity: notice}
             exp_annotations:
-              summary: A storage node repairs a volume that no guest uses
+              summary: A storage node is repairing a volume that no guest is using
               runbook: operate/troubleshooting.md#repair-worker-at-work
   - interval: 1m
     input_series:
@@ -420,7 +420,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: guest-waits, severity: critical}
             exp_annotations:
-              summary: A guest has waited for over 5 s
+              summary: Guest I/O has been blocked for more than 5 s
               runbook: operate/troubleshooting.md#guest-waits
   - interval: 1m
     input_series:
@@ -433,7 +433,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: origin-unreachable, severity: critical}
             exp_annotations:
-              summary: No replica of a clone's origin can be reached
+              summary: No replica of a clone's origin snapshot is reachable
               runbook: operate/troubleshooting.md#origin-unreachable
   - interval: 1m
     input_series:
@@ -446,7 +446,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: schedule-failing, severity: warning}
             exp_annotations:
-              summary: A scheduled snapshot was not taken
+              summary: A scheduled snapshot failed
               runbook: operate/troubleshooting.md#schedule-failing
   - interval: 1m
     input_series:
@@ -472,7 +472,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: versions-mixed, severity: notice}
             exp_annotations:
-              summary: Servers run different versions of Cairn
+              summary: Servers are running different versions of Cairn
               runbook: operate/troubleshooting.md#versions-mixed
   - interval: 1m
     input_series:
@@ -485,7 +485,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volume-unfinished, severity: warning}
             exp_annotations:
-              summary: An import or a cairn volume copy was interrupted
+              summary: A volume is incomplete because an import or a cairn volume copy was interrupted
               runbook: operate/troubleshooting.md#volume-unfinished
   - interval: 1m
     input_series:
@@ -498,7 +498,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: recovering, severity: critical}
             exp_annotations:
-              summary: A recovery has begun, and is not finished
+              summary: A metadata recovery was started and has not been finished
               runbook: operate/troubleshooting.md#recovering
   - interval: 1m
     input_series:
@@ -511,7 +511,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: metadata-behind, severity: critical}
             exp_annotations:
-              summary: The metadata servers run on an old copy of their directories
+              summary: The metadata servers are running on an outdated copy of their data directories
               runbook: operate/troubleshooting.md#metadata-behind
   - interval: 1m
     input_series:
@@ -524,7 +524,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: volumes-not-served, severity: warning}
             exp_annotations:
-              summary: The recovery has not found enough replicas of some volumes
+              summary: Some volumes are offline because the metadata recovery found too few of their replicas
               runbook: operate/troubleshooting.md#volumes-not-served
   - interval: 1m
     input_series:
@@ -537,7 +537,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: newer-replica, severity: warning}
             exp_annotations:
-              summary: A device came back after the recovery, and may have newer data than what is served
+              summary: A device came online after the metadata recovery and may have newer data than is being served
               runbook: operate/troubleshooting.md#newer-replica
   - interval: 1m
     input_series:
@@ -550,7 +550,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: origin-missing, severity: warning}
             exp_annotations:
-              summary: The recovery has not brought back the origin of a clone
+              summary: The metadata recovery did not restore the origin snapshot of a clone
               runbook: operate/troubleshooting.md#origin-missing
   - interval: 1m
     input_series:
@@ -563,7 +563,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: attachment-unknown, severity: warning}
             exp_annotations:
-              summary: A client uses a volume, but has not reported since the recovery
+              summary: A client is using a volume but has not reported since the metadata recovery
               runbook: operate/troubleshooting.md#attachment-unknown
   - interval: 1m
     input_series:
@@ -576,7 +576,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: device-slow, severity: warning}
             exp_annotations:
-              summary: A device is much slower than its peers, or than its own past
+              summary: A device is much slower than its peers, or than it used to be
               runbook: operate/troubleshooting.md#device-slow
   - interval: 1m
     input_series:
@@ -589,5 +589,5 @@ tests:
         exp_alerts:
           - exp_labels: {job: cairn, code: export-down, severity: critical}
             exp_annotations:
-              summary: An export with guests does not report
+              summary: An export that serves volumes to guests is down
               runbook: operate/troubleshooting.md#export-down

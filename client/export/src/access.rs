@@ -63,7 +63,7 @@ impl Authorization {
         match users.get(&user) {
             Some(patterns) => Ok(Authorization::User(user, patterns.clone())),
             None => Err(format!(
-                "user {user} may open no volume here: add the user to [export.users]"
+                "user {user} is not permitted to open any volume on this export: add the user to [export.users]"
             )),
         }
     }
@@ -74,17 +74,17 @@ impl Authorization {
         let knows_revoked = identity.is_revoked_known();
         match identity.check(certificate) {
             Ok(_) if !knows_revoked => Err(
-                "this export has not yet heard which certificates are revoked: try again, or see `cairn status`"
+                "this export has not yet received the list of revoked certificates: try again, or see `cairn status`"
                     .to_string(),
             ),
             Ok(peer) if peer.claims.roles.has(Role::Guest) => Ok(Authorization::Certificate(Box::new(peer))),
             Ok(peer) => Err(format!(
-                "`{}` is no guest: {}",
+                "certificate `{}` does not have the guest role: {}",
                 peer.claims.name,
                 credential_hint("VOLUME")
             )),
             Err(TrustError::NoCertificate) => Err(format!(
-                "this export wants a certificate: {}",
+                "this export requires a client certificate: {}",
                 credential_hint("VOLUME")
             )),
             Err(distrust) => Err(distrust.to_string()),
@@ -117,10 +117,10 @@ impl Authorization {
         let name = name.escape_debug().to_string();
         match self {
             Authorization::User(user, _) => {
-                format!("user {user} may not open `{name}`: add the volume to [export.users]")
+                format!("user {user} is not permitted to open `{name}`: add the volume to [export.users]")
             }
             _ => format!(
-                "this export wants a certificate, and yours is not for `{name}`: {}",
+                "the client has no certificate that grants access to `{name}`, and this export requires one: {}",
                 credential_hint(volume_of(&name))
             ),
         }
@@ -134,7 +134,8 @@ pub(crate) fn volume_of(name: &str) -> &str {
 
 fn credential_hint(volume: &str) -> String {
     format!(
-        "an operator makes a guest's certificate with `cairn access create NAME --role guest --volume {volume} --pem DIR`"
+        "an operator can create a guest certificate with `cairn access create NAME --role guest --volume {volume} \
+         --pem DIR`"
     )
 }
 

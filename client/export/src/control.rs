@@ -32,10 +32,10 @@ pub const CONTROL_SOCKET: &str = "control.sock";
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     /// No export responded on the control socket.
-    #[error("no export answers: {0}")]
+    #[error("the export process is not responding: {0}")]
     NoExport(io::Error),
     /// The vhost-user socket or block device does not exist.
-    #[error("it is not attached")]
+    #[error("the volume is not attached on this export")]
     NotAttached,
     /// The vhost-user socket or block device is in use on this host.
     #[error("{0}")]
@@ -183,8 +183,8 @@ async fn handle_request(mut stream: UnixStream, sockets: &Address, devices: Opti
             .await
             .map(|it| json!({ "block": it })),
         (Ok(_), None) => Err(AttachError::Refused(
-            "this export makes no block devices: run `systemctl enable --now cairn-block`, or start an export with \
-             --block-devices"
+            "block devices are not enabled on this export: run `systemctl enable --now cairn-block`, or start an \
+             export with --block-devices"
                 .to_string(),
         )),
         (Err(_), _) => handle_socket_request(&request, sockets)
@@ -216,7 +216,7 @@ async fn handle_socket_request(request: &Value, sockets: &Address) -> Result<Pat
         [None, Some(name)] => send_socket_request(sockets, name, SocketOp::Detach)
             .await
             .unwrap_or(Err(AttachError::NotAttached)),
-        _ => refused("the export does not know this request"),
+        _ => refused("the export does not support this control request"),
     }
 }
 

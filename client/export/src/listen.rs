@@ -72,14 +72,12 @@ pub enum ListenError {
     #[error("{}", in_use(.0))]
     InUse(ListenAddress),
     /// The path is occupied by a file that is not a socket.
-    #[error(
-        "can't listen on {0}: there is a file that is no socket, and it stays; move it away or choose another path"
-    )]
+    #[error("can't listen on {0}: the path exists and is not a socket; move the file away or choose another path")]
     NotASocket(PathBuf),
     /// The Unix socket path is longer than the system allows.
     #[error(
-        "can't listen on {0}: a unix socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes, this has {bytes}; \
-         choose a shorter directory",
+        "can't listen on {0}: the path is {bytes} bytes long, and the limit for a unix socket is \
+         {SOCKET_PATH_BYTES_MAX}; choose a shorter directory",
         bytes = .0.as_os_str().len()
     )]
     PathTooLong(PathBuf),
@@ -91,11 +89,14 @@ pub enum ListenError {
 fn in_use(place: &ListenAddress) -> String {
     match place {
         ListenAddress::Unix(path) => format!(
-            "can't listen on {}: another process serves there; end it or choose another path",
+            "can't listen on {}: another process is listening on this socket; stop it or choose another path",
             path.display()
         ),
         ListenAddress::Tcp(address) => {
-            format!("can't listen on {address}: the port is taken; end what uses it or choose another port")
+            format!(
+                "can't listen on {address}: the port is already in use; stop the process that uses it or choose \
+                 another port"
+            )
         }
     }
 }
@@ -279,7 +280,8 @@ fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<Un
         if let Some(group) = access.group {
             lchown(&draft, None, Some(group)).map_err(|error| {
                 io::Error::other(format!(
-                    "can't give it to group {group} ({error}): add this user to the group"
+                    "can't change the socket's group to {group} ({error}): add the user that runs the export to that \
+                     group"
                 ))
             })?;
         }
@@ -358,7 +360,7 @@ pub(crate) fn create_private_dir(dir: &Path, mode: u32) -> io::Result<()> {
     match found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o022 == 0 {
         true => Ok(()),
         false => Err(io::Error::other(
-            "it must be a directory that only this user can change",
+            "the path must be a directory that is owned by the export's user and not writable by other users",
         )),
     }
 }

@@ -70,14 +70,14 @@ pub enum ExportError {
     #[error("{0}")]
     Listen(#[from] ListenError),
     /// The configuration has no address to listen on.
-    #[error("no place to listen at: give a unix socket or a TCP address")]
+    #[error("no listen address is configured: specify a unix socket or a TCP address")]
     NoListenAddress,
     /// The configured number of threads is out of range.
-    #[error("an export can't have {0} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
+    #[error("invalid thread count {0}: set `threads` under [export] to a number from 1 to {THREADS_MAX}")]
     Threads(usize),
     /// Taking over from the running export process (a live restart) failed before that process had handed anything
     /// over.
-    #[error("can't take the export over: {0}")]
+    #[error("can't take over from the running export process: {0}")]
     TakeOver(#[source] io::Error),
     /// The client library failed to start.
     #[error("{0}")]
@@ -305,7 +305,9 @@ impl BoundExport {
             .and_then(|path| {
                 let bound = bind(&ListenAddress::Unix(path), SocketAccess::default());
                 bound
-                    .inspect_err(|error| tracing::warn!("no process can take this export over: {error}"))
+                    .inspect_err(|error| {
+                        tracing::warn!("live takeover of this export by a new process is unavailable: {error}")
+                    })
                     .ok()
             });
         if config.takes_over {

@@ -68,7 +68,7 @@ pub(crate) async fn follow(
             response.map_err(
                 |error| match failed(&ops.meta, format!("flatten volume `{}`", clone.name), &error) {
                     unreachable if unreachable.kind == FailureKind::Unreachable => {
-                        unreachable.hint(format!("`cairn volume flatten {}` goes on from here.", clone.name))
+                        unreachable.hint(format!("Run `cairn volume flatten {}` to resume.", clone.name))
                     }
                     refused => refused,
                 },
@@ -85,12 +85,12 @@ pub(crate) async fn follow(
             (reached, moved) = (response.flattened_bytes, Instant::now());
         } else if moved.elapsed() > FLATTEN_STALL_BOUND {
             let what = format!(
-                "volume `{}` can be used, but its flatten stands still at {}",
+                "volume `{}` is usable, but flattening has stalled at {}",
                 volume.name,
                 ByteSize(reached)
             );
             return Err(Failure::new(FailureKind::Unreachable, what)
-                .hint("The cluster keeps trying. See `cairn status` for missing, full or damaged devices."));
+                .hint("The cluster keeps retrying. Check `cairn status` for missing, full or damaged devices."));
         }
         meter.set_position(response.flattened_bytes);
         tokio::time::sleep(JOB_POLL_INTERVAL).await;

@@ -92,7 +92,8 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
         return Err(name_taken(&args.target));
     } else if args.no_wait {
         return Err(Failure::usage(
-            "this command makes an encrypted or smaller copy itself: leave out --no-wait",
+            "--no-wait can't be used for an encrypted or smaller copy, because this command copies the data itself: \
+             omit --no-wait",
         ));
     } else {
         let copied = Session::run(ops, "copy", async |session| {
@@ -172,7 +173,7 @@ async fn find_temporary_snapshot(
     let all = snapshots::all(&ops.meta, Some(&args.source)).await?;
     let passing = all.into_iter().find(is_it).ok_or_else(|| name_taken(&args.target))?;
     ops.notify(format!(
-        "resuming the copy of {} as it was at {}; the copy lacks later writes",
+        "resuming the copy of {} as of {}; later writes are not included in the copy",
         args.source,
         utc(passing.taken_unix_ms)
     ));

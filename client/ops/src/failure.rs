@@ -111,21 +111,21 @@ impl Failure {
         let kind = kind_of(error.code);
         let tried = endpoints.join(", ");
         match error.code {
-            Code::Unreachable => Failure::new(kind, format!("can't {doing}: no metadata server answers ({tried})"))
+            Code::Unreachable => Failure::new(kind, format!("can't {doing}: no metadata server is reachable ({tried})"))
                 .hint(format!("{}\n  {OTHER_CLUSTER}", error.message)),
             Code::Timeout | Code::NotReady | Code::NotLeader | Code::Busy => {
                 let unknown = if error.outcome_unknown {
-                    "; it may have been done all the same: look before you ask again"
+                    "; the operation may still have taken effect: check before you retry"
                 } else {
                     ""
                 };
                 Failure::new(
                     kind,
-                    format!("can't {doing}: the metadata servers ({tried}) have not done it in time{unknown}"),
+                    format!("can't {doing}: the request to the metadata servers ({tried}) timed out{unknown}"),
                 )
                 .hint(match error.code {
-                    Code::NotLeader | Code::NotReady => format!("They have no leader: {MAJORITY}"),
-                    _ => format!("{}\n  `cairn status` shows who is missing.", error.message),
+                    Code::NotLeader | Code::NotReady => format!("The metadata servers have no leader: {MAJORITY}"),
+                    _ => format!("{}\n  Run `cairn status` to see which servers are down.", error.message),
                 })
             }
             _ if error.is_access_error() => Failure::new(kind, &error.message),
@@ -137,7 +137,7 @@ impl Failure {
     pub fn of_job(job: &str, failure: &cairn_api::admin::JobFailure) -> Failure {
         Failure::new(
             kind_of(failure.known_code()),
-            format!("{job} has failed: {} ({})", failure.message, failure.code),
+            format!("{job} failed: {} ({})", failure.message, failure.code),
         )
     }
 
@@ -148,10 +148,11 @@ impl Failure {
 }
 
 /// Hint text that explains that the metadata servers need a quorum.
-const MAJORITY: &str = "a majority of them must run and reach each other, `cairn status` shows who is missing. \
-                                   Volumes that are in use go on meanwhile.";
+const MAJORITY: &str = "a majority of them must be running and able to reach each other. Run `cairn status` to see \
+     which are down. Volumes that are already in use continue to serve I/O.";
 const OTHER_CLUSTER: &str =
-    "Is the cluster running? `cairn dev` starts one here; --credential or --config name another one.";
+    "Check that the cluster is running. Start a local one with `cairn dev`, or select another one with --credential \
+     or --config.";
 
 fn kind_of(code: Code) -> FailureKind {
     match code {

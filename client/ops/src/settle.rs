@@ -63,11 +63,11 @@ pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstac
         let message = match holder {
             Some(holder) if minds_holder && holder.command && ended != Some(false) => {
                 format!(
-                    "waiting for {} to end, or for the cluster to notice its death",
+                    "waiting for {} to finish, or for the cluster to detect that it has died",
                     holder.address
                 )
             }
-            None if minds_import => format!("waiting for the cluster to undo an import into volume `{name}`"),
+            None if minds_import => format!("waiting for the cluster to roll back an unfinished import into volume `{name}`"),
             _ => return Ok(volume),
         };
         if message != said {

@@ -31,7 +31,7 @@ impl SnapshotName {
                 volume: volume.into(),
                 name: name.into(),
             }),
-            _ => Err(Failure::usage(format!("{other} is no snapshot of volume `{volume}`"))),
+            _ => Err(Failure::usage(format!("{other} is not a snapshot of volume `{volume}`"))),
         }
     }
 }
@@ -43,7 +43,7 @@ impl std::str::FromStr for SnapshotName {
         let parts = text
             .split_once('@')
             .filter(|(volume, name)| !volume.is_empty() && !name.is_empty());
-        let (volume, name) = parts.ok_or("write a snapshot as VOLUME@NAME, such as demo@monday")?;
+        let (volume, name) = parts.ok_or("expected a snapshot as VOLUME@NAME, for example demo@monday")?;
         Ok(SnapshotName {
             volume: volume.into(),
             name: name.into(),
@@ -62,7 +62,7 @@ impl fmt::Display for SnapshotName {
 pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
     let response = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
     Ok(response
-        .map_err(|error| failed(meta, "look for snapshots".into(), &error))?
+        .map_err(|error| failed(meta, "list snapshots".into(), &error))?
         .snapshots)
 }
 
@@ -72,8 +72,8 @@ pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a a
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
         .ok_or_else(|| {
-            Failure::new(FailureKind::NotFound, format!("there is no snapshot {name}"))
-                .hint(format!("`cairn snapshot list {}` shows those that exist.", name.volume))
+            Failure::new(FailureKind::NotFound, format!("snapshot {name} not found"))
+                .hint(format!("Run `cairn snapshot list {}` to see the existing snapshots.", name.volume))
         })
 }
 
@@ -107,7 +107,8 @@ pub async fn with_wait_notice<T>(ops: &Ops, call: impl Future<Output = T>) -> T 
     if let Ok(response) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
         return response;
     }
-    ops.notify("waiting for the volume's client and its replicas: this takes a minute if that client's host has died");
+    ops.notify("waiting for the volume's client and replicas to respond: this takes about a minute if the client's \
+         host is down");
     call.await
 }
 
@@ -156,5 +157,5 @@ pub(crate) async fn take_temporary(
     let taken = take(ops, &[name], labels, Some(COPY_SNAPSHOT_LIFETIME), false, COPY_IO_BOUND)
         .await?
         .pop();
-    taken.ok_or_else(|| Failure::failed("the metadata server's answer lacks the snapshot"))
+    taken.ok_or_else(|| Failure::failed("the metadata server's response does not include the snapshot"))
 }

@@ -15,7 +15,7 @@ pub async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<admin:
     let response = meta.get_volume(VolumeSelector::name(name).into()).await;
     match response.map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error)) {
         Err(failure) if failure.kind == FailureKind::NotFound && name.contains('@') => {
-            Err(failure.hint("A name with `@` is a snapshot: see `cairn snapshot --help`."))
+            Err(failure.hint("A name that contains `@` refers to a snapshot: see `cairn snapshot --help`."))
         }
         response => response,
     }
@@ -31,7 +31,7 @@ pub async fn look_up_optional(meta: &MetaClient, verb: &str, name: &str) -> Resu
 
 /// Returns the error for a new volume whose name is already in use.
 pub fn name_taken(name: &str) -> Failure {
-    let message = format!("there is a volume `{name}` already: choose another name");
+    let message = format!("volume `{name}` already exists: choose another name");
     Failure::new(FailureKind::Exists, message)
 }
 
@@ -124,11 +124,11 @@ pub async fn look_up_same(meta: &MetaClient, wanted: &admin::CreateVolumeRequest
         return Ok(has);
     }
     let message = format!(
-        "there is a volume `{}` already, and it differs: {}",
+        "volume `{}` already exists with different settings: {}",
         has.name,
         differing.join("; ")
     );
-    Err(Failure::new(FailureKind::Exists, message).hint("Choose another name, or ask for what it is."))
+    Err(Failure::new(FailureKind::Exists, message).hint("Choose another name, or specify the same settings as the existing volume."))
 }
 
 /// Updates a volume, retrying briefly while it is in use.

@@ -567,13 +567,13 @@ pub enum MetaError {
     #[error("{0}")]
     UnknownKey(String),
     /// A newer generation than the request's has been granted.
-    #[error("generation {0} has taken the volume over")]
+    #[error("a newer attachment (generation {0}) has taken over the volume")]
     Superseded(Generation),
     /// The volume does not exist, or has been deleted.
-    #[error("refused by the metadata servers: {0}")]
+    #[error("rejected by the metadata servers: {0}")]
     NotFound(String),
     /// The request was permanently refused for this client. The core does not retry.
-    #[error("refused by the metadata servers: {0}")]
+    #[error("rejected by the metadata servers: {0}")]
     Refused(String),
     /// The volume is encrypted, and this client can't obtain its key. The core does not retry.
     #[error("{0}")]

@@ -185,7 +185,7 @@ impl ClientCore {
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
-                let why = format!("what the metadata servers say of it can't be used: {why}");
+                let why = format!("the metadata servers returned an invalid configuration for the volume: {why}");
                 return self.handle_refusal(handle, why);
             }
         };

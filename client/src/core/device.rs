@@ -111,16 +111,20 @@ impl Device {
     pub(super) fn accept_hello(&mut self, conn: ConnId, ours: &Hello, theirs: &Hello) -> Result<(), String> {
         if theirs.cluster != ours.cluster {
             return Err(format!(
-                "it belongs to cluster {}, this client to {}: check the addresses",
+                "the device belongs to cluster {}, but this client to cluster {}: check the addresses",
                 theirs.cluster, ours.cluster
             ));
         }
         if theirs.device != self.id {
-            return Err(format!("at its address {} answered instead", theirs.device));
+            return Err(format!(
+                "a different device ({}) responded at this device's address",
+                theirs.device
+            ));
         }
         if ours.common_version(theirs).is_none() {
             return Err(format!(
-                "it speaks feature levels {} to {}, this client {} to {}: upgrade the older one",
+                "incompatible versions: the device supports feature levels {} to {}, this client {} to {}; upgrade \
+                 the older one",
                 theirs.version_min, theirs.version_max, ours.version_min, ours.version_max
             ));
         }
@@ -131,7 +135,9 @@ impl Device {
             || limits.request_bytes_in_flight < u64::from(least.data_bytes)
             || limits.requests_in_flight == 0
         {
-            return Err("it takes shorter messages than version 1 has".to_string());
+            return Err(
+                "the device's message size limits are below the minimum that protocol version 1 requires".to_string(),
+            );
         }
         self.limits = limits;
         (self.commit, self.recovered) = (theirs.commit, theirs.recovered);

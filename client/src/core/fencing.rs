@@ -169,7 +169,7 @@ impl ClientCore {
         if let Some(entry) = self.gates.by_id.get_mut(&id)
             && let Some((_, ruling)) = entry.deferred_ruling.take_if(|(waiting, _)| *waiting == handle)
         {
-            let missing = || MetaError::Unreachable("the volume's descriptor has not come".to_string());
+            let missing = || MetaError::Unreachable("the volume's metadata has not been received yet".to_string());
             entry.gate.handle(
                 self.now,
                 GuestEvent::Ruling(is_described.then_some(ruling).ok_or_else(missing)),

@@ -236,7 +236,10 @@ impl ClientCore {
         if seen > ours {
             self.notice(handle, Notice::Fenced { seen });
         } else {
-            self.handle_refusal(handle, "this client holds it no more: open it again".to_string());
+            self.handle_refusal(
+                handle,
+                "this client no longer has the volume attached: reopen it".to_string(),
+            );
         }
     }
 
@@ -278,7 +281,7 @@ impl ClientCore {
             let is_due = is_next || self.users(id).any(|user| user.capabilities.of(key).is_none());
             if is_due && self.key_for(id) == self.rotation.key {
                 (self.rotation.replaced, is_next) = (Some((id, now + ROTATION_TIMEOUT)), false);
-                self.drop_link(id, "connecting again with the new key", true);
+                self.drop_link(id, "reconnecting to the device with this client's new credential", true);
                 self.connect(id);
             }
         }

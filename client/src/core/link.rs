@@ -96,16 +96,21 @@ impl ClientCore {
         match (self.devices[&id].link, &envelope.message) {
             (Link::Connecting { .. }, Message::Hello(theirs)) => self.handle_hello(id, conn, theirs),
             (Link::Connecting { .. }, Message::Failed(failed)) => {
-                self.mark_unreachable(id, &format!("it refused the connection: {failed}"), true);
+                self.mark_unreachable(id, &format!("the device rejected the connection: {failed}"), true);
             }
             (Link::Up { .. }, Message::Incarnation(shown)) => self.handle_card(&shown.card),
-            (Link::Up { .. }, Message::Stopping(_)) => self.drop_link(id, "its node stops it in order", true),
+            (Link::Up { .. }, Message::Stopping(_)) => {
+                self.drop_link(id, "the storage node is shutting the device down cleanly", true)
+            }
             (Link::Up { .. }, Message::Damaged(damaged)) => self.handle_damage_report(id, damaged.clone()),
             (Link::Up { .. }, message) if !message.is_request() && !matches!(message, Message::Hello(_)) => {
                 self.handle_response(id, envelope);
             }
             (_, message) => {
-                let reason = format!("it sent {} out of turn", message.name());
+                let reason = format!(
+                    "protocol error: the device sent an unexpected {} message",
+                    message.name()
+                );
                 self.drop_link(id, &reason, true);
             }
         }
@@ -129,7 +134,11 @@ impl ClientCore {
         let now = self.now;
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let Some(InFlight { requester, sent, .. }) = device.complete_request(now, envelope.correlation) else {
-            return self.drop_link(id, "it answered what was not asked", true);
+            return self.drop_link(
+                id,
+                "protocol error: the device sent a response that matches no request",
+                true,
+            );
         };
         let (_, queued) = device.load();
         if let Some((handle, request)) = requester
@@ -225,9 +234,9 @@ impl ClientCore {
             return self.probe_conn_ended(conn);
         };
         if refused {
-            self.mark_unreachable(id, "it can't be reached", false);
+            self.mark_unreachable(id, "the device is unreachable", false);
         } else {
-            self.drop_link(id, "its connection is over", false);
+            self.drop_link(id, "the connection to the device was closed", false);
         }
     }
 
@@ -298,10 +307,10 @@ impl ClientCore {
         match device.link {
             Link::Down if device.retry_at <= now => self.connect(id),
             Link::Connecting { until, .. } if until <= now => {
-                self.drop_link(id, "it did not answer in time", true);
+                self.drop_link(id, "timed out waiting for the device to respond", true);
             }
             Link::Up { .. } if device.is_unresponsive(now, &limits) => {
-                self.drop_link(id, "it does not answer", true);
+                self.drop_link(id, "the device is not responding", true);
             }
             Link::Up { .. } => {
                 let correlation = self.correlation();

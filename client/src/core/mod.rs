@@ -321,9 +321,9 @@ impl ClientCore {
 
     fn submit(&mut self, handle: VolumeHandle, op: OpId, request: VolumeOp, is_probe: bool) {
         let result = match self.volumes.get_mut(&handle) {
-            Some(volume) if volume.description.kind.snapshot().is_some() && request.writes() => {
-                Err(VolumeError::Invalid("a snapshot can only be read: clone it"))
-            }
+            Some(volume) if volume.description.kind.snapshot().is_some() && request.writes() => Err(
+                VolumeError::Invalid("snapshots are read-only: create a clone to write to"),
+            ),
             Some(volume) if volume.closing.is_none() => {
                 let before = volume.layer.operations();
                 volume.layer.set_time(self.now);

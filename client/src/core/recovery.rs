@@ -120,9 +120,12 @@ impl ClientCore {
     /// client's key. If the key is revoked, that error becomes a refusal instead.
     pub(super) fn filter_stale_reply(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
         match result {
-            Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => Err(
-                MetaError::Unreachable("a recovery has replaced the server that answered".to_string()),
-            ),
+            Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => {
+                Err(MetaError::Unreachable(
+                    "the metadata server that responded is obsolete: it was replaced by a metadata recovery"
+                        .to_string(),
+                ))
+            }
             Err(MetaError::UnknownKey(why)) if self.rotation.is_revoked => Err(MetaError::Refused(why)),
             Err(MetaError::UnknownKey(why)) => Err(MetaError::Unreachable(why)),
             other => other,

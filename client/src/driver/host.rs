@@ -258,7 +258,9 @@ impl Host {
 
     pub(super) fn mark(&mut self, guest: LocalGuest) -> io::Result<()> {
         if self.marks.len() >= WATCHED_MAX {
-            return Err(io::Error::other(format!("there are {WATCHED_MAX} marks already")));
+            return Err(io::Error::other(format!(
+                "the limit of {WATCHED_MAX} marker files for reading guests is reached"
+            )));
         }
         fs::DirBuilder::new()
             .recursive(true)
@@ -286,7 +288,7 @@ impl Host {
         match found.is_dir() && found.uid() == geteuid().as_raw() {
             true => Ok(()),
             false => Err(io::Error::other(format!(
-                "{} is no directory of this user",
+                "{} is not a directory owned by this user",
                 self.marks_dir.display()
             ))),
         }

@@ -106,7 +106,7 @@ impl Driver {
         let refusal = keyring.identity.recheck(&own).err();
         let was_refused = std::mem::replace(&mut keyring.is_refused, refusal.is_some());
         if let Some(why) = refusal.filter(|_| !was_refused) {
-            tracing::error!("all I/O of this process fails: {why}");
+            tracing::error!("all volume I/O in this process will fail: {why}");
             self.core.handle(self.now, Event::Revoked(why.to_string()));
         }
         if !Arc::ptr_eq(&revoked, &keyring.revoked) {

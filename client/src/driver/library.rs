@@ -287,10 +287,10 @@ impl Volume {
 
     async fn run(&self, op: VolumeOp, payload: usize) -> Result<VolumeReply, VolumeError> {
         if payload > OP_BYTES_MAX as usize {
-            return Err(VolumeError::Invalid("more than 32 MiB in one operation"));
+            return Err(VolumeError::Invalid("the operation exceeds the maximum size of 32 MiB"));
         }
         if self.is_read_only && op.writes() {
-            return Err(VolumeError::Invalid("the volume was opened for reading only"));
+            return Err(VolumeError::Invalid("the volume was opened read-only"));
         }
         let shutdown = |_| VolumeError::Shutdown;
         let permits = [self.operations.clone().acquire_owned().await.map_err(shutdown)?, {

@@ -125,7 +125,7 @@ pub(super) async fn report(client: MetaClient, samples: &[VolumeSample]) -> Comm
         {
             Ok(response) => command = Command::LoadInterval(response.interval()),
             Err(error) => {
-                tracing::debug!(%error, "can't report the load of volumes");
+                tracing::debug!(%error, "can't report volume I/O statistics to the metadata servers");
                 break;
             }
         }

@@ -64,10 +64,10 @@ pub enum OpenError {
     #[error("{0}")]
     MarkUnusable(String),
     /// The export's old process still serves this volume, and has not yet handed it over.
-    #[error("the export's old process still serves the volume")]
+    #[error("the old export process has not yet handed this volume over to the new one")]
     Withheld,
     /// Too many volumes are open in this process.
-    #[error("too many volumes are open in this process: close some, or start another")]
+    #[error("too many volumes are open in this process: close some, or start another process")]
     TooMany,
     /// The client is shutting down.
     #[error("the client is shutting down")]
@@ -76,8 +76,8 @@ pub enum OpenError {
 
 fn not_found(name: &str) -> String {
     match name.contains('@') {
-        true => format!("there is no snapshot `{name}`: `cairn snapshot list` shows those that exist"),
-        false => format!("there is no volume `{name}`: `cairn volume list` shows those that exist"),
+        true => format!("snapshot `{name}` not found: see `cairn snapshot list`"),
+        false => format!("volume `{name}` not found: see `cairn volume list`"),
     }
 }
 
@@ -192,7 +192,9 @@ impl JobSenders {
     pub(super) fn put(&self, job: Job) -> Result<(), MetaError> {
         self.0[job.lane()].try_send(job).map_err(|error| {
             MetaError::Unreachable(match error {
-                mpsc::error::TrySendError::Full(_) => format!("{META_QUEUE_MAX} questions to them wait already"),
+                mpsc::error::TrySendError::Full(_) => {
+                    format!("the queue of metadata requests is full ({META_QUEUE_MAX} pending)")
+                }
                 mpsc::error::TrySendError::Closed(_) => "the client is shutting down".to_string(),
             })
         })
@@ -418,7 +420,7 @@ async fn report(
             response
         }
         Err(error) => {
-            tracing::debug!(%error, "can't tell the metadata servers how volumes are");
+            tracing::debug!(%error, "can't report volume status to the metadata servers");
             Default::default()
         }
     }
@@ -651,7 +653,7 @@ async fn attach(
         let generation = Generation::new(seen.generation).ok_or_else(|| malformed("generation"))?;
         // Check only after reading the generation: a grant to any later request then makes `after` stale.
         if wanted.is_cancelled() {
-            return Err(MetaError::Unreachable("the question was withdrawn".to_string()));
+            return Err(MetaError::Unreachable("the metadata request was cancelled".to_string()));
         }
         if !call.may_attach(identity.client, guest_of(&seen)) {
             return Err(MetaError::Superseded(generation));
@@ -682,7 +684,7 @@ async fn attach(
         }
     }
     Err(MetaError::Unreachable(
-        "others attach the volume again and again".to_string(),
+        "can't attach the volume, because other clients keep attaching it at the same time".to_string(),
     ))
 }
 
@@ -760,7 +762,9 @@ async fn configure(
 
 fn attached(identity: &Identity, response: internal::AttachResponse) -> Result<MetaReply, MetaError> {
     if response.cluster_id != identity.cluster.0 {
-        return Err(MetaError::Unreachable("they belong to another cluster".to_string()));
+        return Err(MetaError::Unreachable(
+            "the metadata servers belong to a different cluster".to_string(),
+        ));
     }
     let generation = Generation::new(response.generation).ok_or_else(|| malformed("generation"))?;
     let volume = response.volume.ok_or_else(|| malformed("volume"))?;
@@ -863,7 +867,7 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
 
 fn malformed(what: &str) -> MetaError {
     MetaError::Refused(format!(
-        "the metadata servers answered with a {what} that this version does not understand: upgrade the client"
+        "the response from the metadata servers has a {what} that this version does not understand: upgrade the client"
     ))
 }
 

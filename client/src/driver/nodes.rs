@@ -90,7 +90,7 @@ pub(super) struct Link {
 /// The reason why a connection to a node has ended.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
-    #[error("the node closed it")]
+    #[error("the storage node closed the connection")]
     Closed,
     #[error("{0}")]
     Lost(io::Error),
@@ -98,10 +98,10 @@ enum CloseReason {
     Frame(FrameError),
     #[error("{0}")]
     Tls(TlsError),
-    #[error("the key of its node is revoked")]
+    #[error("the storage node's credential was revoked")]
     Revoked,
     /// The node is not reading, and the send queue has exceeded its limit.
-    #[error("more waits to be sent than any device may ask for")]
+    #[error("the send queue is over its limit: the storage node is not reading from the connection")]
     Stuck,
 }
 
@@ -221,7 +221,10 @@ impl Driver {
                     self.sources[key] = Some(Source::Node(link));
                     return;
                 }
-                Err(error) => tracing::debug!(device = %link.first.device, %address, %error, "can't connect"),
+                Err(error) => tracing::debug!(
+                    device = %link.first.device, %address, %error,
+                    "can't connect to the storage node"
+                ),
             }
         }
         self.link_gone(key, &link, true);
@@ -252,7 +255,7 @@ impl Driver {
                     return;
                 }
                 Err(error) => {
-                    tracing::debug!(device = %link.first.device, %error, "can't connect");
+                    tracing::debug!(device = %link.first.device, %error, "can't connect to the storage node");
                     return self.try_next_address(key, link);
                 }
             }
@@ -274,8 +277,11 @@ impl Driver {
             self.keyring.impersonated.clear();
         }
         if self.keyring.impersonated.insert(link.first.device) {
-            let advice = "using the other replicas; find out who listens at that address";
-            tracing::warn!(%why, "an unknown peer answers for device {} at {address}: {advice}", link.first.device);
+            let advice = "using the other replicas; check which process listens on that address";
+            tracing::warn!(
+                %why,
+                "the peer at {address} failed to authenticate as device {}: {advice}", link.first.device
+            );
         }
         link.wire = Encryption::Plain;
         self.try_addresses(key, link, rest);
@@ -475,7 +481,7 @@ impl Driver {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "can't send to several devices at once any more; going on with one after the other")
+                tracing::warn!(%error, "batched sends with io_uring failed; falling back to one send per device")
             }
         }
     }
@@ -506,7 +512,7 @@ impl Driver {
             _ => Ok(()),
         };
         if let Err(over) = result.and(watched.map_err(CloseReason::Lost)) {
-            tracing::info!(addresses = ?link.target.addresses, "the connection to a node ended: {over}");
+            tracing::info!(addresses = ?link.target.addresses, "connection to a storage node closed: {over}");
             if self.lost.len() >= LOST_MAX {
                 self.lost.clear();
             }
@@ -598,7 +604,7 @@ fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
         });
         match local {
             Ok(stream) => return Ok(Stream::Unix(stream)),
-            Err(error) => tracing::trace!(%address, %error, "no Unix socket"),
+            Err(error) => tracing::trace!(%address, %error, "can't connect to the storage node's local Unix socket"),
         }
     }
     let stream = TcpStream::connect(address)?;

@@ -55,7 +55,7 @@ pub struct Settings {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The metadata servers refuse the credential.
-    #[error("the metadata servers can't be used: {0}")]
+    #[error("can't access the metadata servers: {0}")]
     Meta(ClientError),
     /// The operating system could not provide a thread or a file descriptor.
     #[error("the client can't start: {0}")]
@@ -64,7 +64,7 @@ pub enum StartError {
 
 /// The error for a driver thread that has exited unexpectedly.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a thread that serves I/O has ended: {0}; start the process again")]
+#[error("an I/O thread exited unexpectedly: {0}; restart the process")]
 pub struct ThreadDied(String);
 
 /// The combined exit status of the driver threads so far.
@@ -173,7 +173,7 @@ pub(crate) fn spawn<C: Core>(
     for driver in drivers {
         let end = ExitGuard {
             exit_state: sender.clone(),
-            result: Err(ThreadDied("it panicked, see the log".to_string())),
+            result: Err(ThreadDied("the thread panicked (see the log)".to_string())),
         };
         let thread = std::thread::Builder::new().name(format!("cairn-driver-{}", driver.peers.own.number()));
         running.threads.push(thread.spawn(move || end.report(driver.run()))?);

@@ -25,7 +25,7 @@ impl Driver {
                 (GuestName::of_id(id), None, format!("guest `{shown}`"))
             }
             (None, Some((process, (name, program)))) => (name, Some(process), format!("{program} (process {process})")),
-            (None, None) => (GuestName::NONE, None, format!("a guest without a name ({caller})")),
+            (None, None) => (GuestName::NONE, None, format!("an unidentified guest ({caller})")),
         };
         Guest {
             name,
@@ -85,7 +85,10 @@ impl Driver {
             GuestAction::Watch(name, process) => self.watch(volume, name, process),
             GuestAction::Mark(name, process) => match self.host.mark(LocalGuest { volume, name, process }) {
                 Ok(()) => self.notify_gate(volume, GuestEvent::Marked(name)),
-                Err(error) => tracing::warn!(%error, process, "can't mark a reader: it waits for the metadata servers"),
+                Err(error) => tracing::warn!(
+                    %error, process,
+                    "can't create the marker file for a guest that only reads; its reads wait for the metadata servers"
+                ),
             },
             GuestAction::Unmark(name) => self.host.unmark(volume, name),
             GuestAction::Warn(description) => tracing::warn!(volume = self.volumes.name_of_id(volume), "{description}"),

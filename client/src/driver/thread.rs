@@ -161,7 +161,12 @@ impl Driver {
             polled: BTreeSet::new(),
             unsent: BTreeSet::new(),
             fan_out: FanOut::new()
-                .inspect_err(|error| tracing::info!(%error, "no io_uring: sending to one device after the other"))
+                .inspect_err(|error| {
+                    tracing::info!(
+                        %error,
+                        "io_uring is not available; falling back to one send per device instead of batched sends"
+                    );
+                })
                 .ok(),
             volumes: Volumes::new(peers.directory.clone()),
             repairing: BTreeMap::new(),
@@ -449,7 +454,7 @@ impl Driver {
             Command::Repair { description, reply } => self.repair(description, reply),
             Command::Add(frontend) if self.phase == Phase::Running => {
                 if let Err(error) = self.add(frontend) {
-                    tracing::warn!(%error, "a frontend can't start");
+                    tracing::warn!(%error, "can't start serving a new guest connection");
                 }
             }
             Command::Add(_) => {}

@@ -108,7 +108,7 @@ impl Unlocker<'_> {
             );
         }
         Err(MetaError::Unreachable(
-            "the volume has changed while its key was stored".to_string(),
+            "the volume was modified while its encryption key was being stored".to_string(),
         ))
     }
 

@@ -195,7 +195,7 @@ impl<T> Gate<T> {
         let result = result.and_then(|ruling| {
             match self.link == AttachState::Attached && ruling.held.is_none() && ruling.turn < self.turn {
                 true => Err(MetaError::Unreachable(
-                    "their state is older than this attachment".to_string(),
+                    "the metadata servers have outdated state that predates this attachment".to_string(),
                 )),
                 false => Ok(ruling),
             }
@@ -221,7 +221,7 @@ impl<T> Gate<T> {
                 if pending.session.is_some() && is_first {
                     let description = &pending.claim.guest.description;
                     self.emit(GuestAction::Warn(format!(
-                        "{description} can't get the disk yet: {error}"
+                        "{description} can't attach the volume yet: {error}"
                     )));
                 }
                 pending.retry_at = Some(now + if is_first { CLAIM_PAUSE.0 } else { CLAIM_PAUSE.1 });
@@ -250,7 +250,10 @@ impl<T> Gate<T> {
         if ruling.verdict == Verdict::Granted
             && let Some(former) = self.owner.take_if(|owner| *owner != name)
         {
-            self.refuse(former, format!("it lost the disk to {}", claim.guest.description));
+            self.refuse(
+                former,
+                format!("the volume was taken over by {}", claim.guest.description),
+            );
         }
         let Some(id) = self.claimant(pending) else { return };
         let session = &self.sessions[&id];
@@ -280,7 +283,7 @@ impl<T> Gate<T> {
             }
             Verdict::Lost(why) => {
                 self.emit(GuestAction::Warn(format!(
-                    "{} is refused: {why}",
+                    "{} was denied access to the volume: {why}",
                     claim.guest.description
                 )));
                 self.unmark(name);

@@ -584,12 +584,14 @@ impl<T> Gate<T> {
     fn step_as_reader(&mut self, name: GuestName, need: RequiredAccess) -> Decision {
         let lost = |why: &str| Decision::Fail(VolumeError::Lost(why.to_string()));
         match (self.guests[&name].reader_state, need) {
-            (ReaderState::Invalidated, _) => {
-                lost("it read beside another guest, and the export has given up the volume since")
-            }
-            (ReaderState::Reading(_), RequiredAccess::Write) if self.is_stale(name) => {
-                lost("it reads beside another guest, which has written since")
-            }
+            (ReaderState::Invalidated, _) => lost(
+                "this guest was reading while another guest had the volume attached, and the export has since \
+                     released the volume",
+            ),
+            (ReaderState::Reading(_), RequiredAccess::Write) if self.is_stale(name) => lost(
+                "this guest was reading while another guest had the volume attached, and that guest has since \
+                     written to it",
+            ),
             (_, RequiredAccess::Nothing) | (ReaderState::Reading(_), RequiredAccess::Read) => Decision::Start,
             (ReaderState::Permitted, RequiredAccess::Read)
                 if self.link == AttachState::Attached && self.orphans == 0 && !self.is_taking(name) =>

@@ -28,7 +28,7 @@ pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<St
     match field(&response, "wrapped") {
         Some(ticket) if (1..=TICKET_BYTES_MAX).contains(&ticket.len()) => Ok(ticket.to_string()),
         _ => Err(format!(
-            "its command must print JSON with `wrapped`, a text of 1 to {TICKET_BYTES_MAX} bytes"
+            "the key command must print JSON with the field `wrapped`, a string of 1 to {TICKET_BYTES_MAX} bytes"
         )),
     }
 }
@@ -41,7 +41,7 @@ pub(super) async fn unwrap(line: &[String], name: &str, ticket: &str) -> Result<
     let mut secret = Kek(Zeroizing::default());
     match field(&response, "key").map(|key| BASE64.decode_slice(&key, &mut *secret.0)) {
         Some(Ok(bytes)) if bytes == secret.0.len() => Ok(secret),
-        _ => Err("its command must print JSON with `key`, 32 bytes in base64".to_string()),
+        _ => Err("the key command must print JSON with the field `key`, 32 bytes in base64".to_string()),
     }
 }
 
@@ -54,7 +54,9 @@ fn field(response: &[u8], name: &str) -> Option<Zeroizing<String>> {
 
 /// Runs the command `line` with `request` on its standard input, and returns its standard output.
 async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroizing<Vec<u8>>, String> {
-    let (program, arguments) = line.split_first().ok_or("its `command` is empty: name a program")?;
+    let (program, arguments) = line
+        .split_first()
+        .ok_or("the key's `command` setting is empty: specify a program")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
     let child = command.process_group(0).spawn();
@@ -63,10 +65,12 @@ async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroi
     let mut response = Zeroizing::new(Vec::with_capacity(2 * OUTPUT_BYTES_MAX));
     match tokio::time::timeout(deadline, running.communicate(request, &mut response)).await {
         Ok(Ok(status)) if status.success() => Ok(response),
-        Ok(Ok(status)) => Err(format!("{program} has failed with {status}; see its standard error")),
-        Ok(Err(error)) => Err(format!("can't read the answer of {program}: {error}")),
+        Ok(Ok(status)) => Err(format!(
+            "key command {program} failed with {status}; see its standard error"
+        )),
+        Ok(Err(error)) => Err(format!("can't read the output of key command {program}: {error}")),
         Err(_) => Err(format!(
-            "{program} has not answered within {deadline:?}: check its key service"
+            "key command {program} timed out after {deadline:?}: check the key management service that it uses"
         )),
     }
 }
@@ -82,7 +86,7 @@ impl KeyCommand {
         drop(input);
         let output = self.0.stdout.take().expect("it is a pipe");
         if output.take(OUTPUT_BYTES_MAX as u64 + 1).read_to_end(response).await? > OUTPUT_BYTES_MAX {
-            return Err(io::Error::other(format!("it has more than {OUTPUT_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!("the output exceeds {OUTPUT_BYTES_MAX} bytes")));
         }
         self.0.wait().await
     }

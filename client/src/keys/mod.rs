@@ -104,8 +104,14 @@ impl Keks {
     pub async fn for_unwrapping(&self, name: &str, ticket: &str) -> Result<Kek, String> {
         match (self.find(name).await?, ticket) {
             (ResolvedKek::Kek(kek), "") => Ok(kek),
-            (ResolvedKek::Kek(_), _) => Err("it was a `command` when it was first used: name that command".into()),
-            (ResolvedKek::Command(_), "") => Err("it was a `file` when it was first used: name that file".into()),
+            (ResolvedKek::Kek(_), _) => Err(
+                "the key is configured as a `file`, but was a `command` when it was first used: configure that command"
+                    .into(),
+            ),
+            (ResolvedKek::Command(_), "") => Err(
+                "the key is configured as a `command`, but was a `file` when it was first used: configure that file"
+                    .into(),
+            ),
             (ResolvedKek::Command(line), ticket) => command::unwrap(&line, name, ticket).await,
         }
     }
@@ -123,7 +129,8 @@ impl Keks {
         let kek = kek.to_string();
         let found = tokio::task::spawn_blocking(move || match lookup(&kek)? {
             None => Err(format!(
-                "add [keys.{kek}] with its `file` or `command` to the configuration"
+                "the key is not configured on this host: add [keys.{kek}] with its `file` or `command` to the \
+                 configuration"
             )),
             Some(KekSource::Given(kek)) => Ok(ResolvedKek::Kek(kek)),
             Some(KekSource::File(path)) => read(&path).map(ResolvedKek::Kek),
@@ -160,7 +167,12 @@ enum ResolvedKek {
 
 fn read(path: &Path) -> Result<Kek, String> {
     let text = secret_file::read(path).map_err(|error| error.to_string())?;
-    Kek::from_hex(&text).ok_or_else(|| format!("{} must have 64 hexadecimal digits: check the path", path.display()))
+    Kek::from_hex(&text).ok_or_else(|| {
+        format!(
+            "key file {} must contain 64 hexadecimal digits: check the path",
+            path.display()
+        )
+    })
 }
 
 /// Wraps and unwraps the key of one volume. All its errors have [`Code::KeyUnavailable`].
@@ -199,9 +211,10 @@ impl KeyWrapper<'_> {
 
     async fn try_open(&self, stored: &StoredKey) -> Result<VolumeKey, String> {
         let wrapping = WrappedKey::decode(&stored.wrapped);
-        let wrapping = wrapping.ok_or("this version can't read the wrapped key: upgrade the client")?;
+        let wrapping = wrapping
+            .ok_or("this version can't read the format of the volume's wrapped encryption key: upgrade the client")?;
         let kek = self.keys.for_unwrapping(&stored.kek, wrapping.ticket()).await?;
-        let wrong = "this host has a different key of that name: give it the right one";
+        let wrong = "the key of that name on this host does not decrypt the volume's key: install the correct key";
         wrapping.open(self.owner, &kek).ok_or_else(|| wrong.to_string())
     }
 
@@ -211,7 +224,7 @@ impl KeyWrapper<'_> {
             code,
             // Include the code in the text, because a guest's protocol may have no other field for it.
             message: format!(
-                "volume `{}` needs the key `{kek}`: {why} ({})",
+                "volume `{}` needs the key-encryption key `{kek}`: {why} ({})",
                 self.name,
                 code.as_str()
             ),

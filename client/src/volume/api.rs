@@ -111,16 +111,16 @@ pub enum VolumeError {
     #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
     /// A newer attachment has taken the volume over. All further operations fail with this error.
-    #[error("another client has taken the volume over: `cairn events` tells which")]
+    #[error("another client has taken over the volume: see `cairn events` to find out which")]
     Fenced,
     /// The disk belongs to another guest, for the given reason (`lost-disk`).
-    #[error("this guest may not use the disk: {0}; stop it, or start it anew")]
+    #[error("this guest is fenced from the volume: {0}; stop or restart the guest")]
     Lost(String),
     /// The volume was deleted, or the client was refused access to it.
     #[error("the volume can't be used: {0}")]
     Gone(String),
     /// No replica can read the newest version of a block (rule 37).
-    #[error("every replica of the block is damaged")]
+    #[error("the block is unreadable: all of its replicas are damaged")]
     Damaged,
     /// The client is shutting down.
     #[error("the client is shutting down")]

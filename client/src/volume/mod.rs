@@ -238,7 +238,7 @@ impl VolumeLayer {
         let op = &mut self.ops[self.pieces[piece.0].op.0];
         if op.end > self.size {
             op.error = Some(VolumeError::Invalid(
-                "it goes past the end of the volume, which was rolled back",
+                "the request goes past the end of the volume, whose size was changed by a rollback",
             ));
         }
         op.end > self.size
@@ -487,13 +487,15 @@ impl VolumeLayer {
         };
         let moves_data = matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. });
         if offset.checked_add(length).is_none_or(|end| end > self.size) {
-            return Err(VolumeError::Invalid("it goes past the end of the volume"));
+            return Err(VolumeError::Invalid("the request goes past the end of the volume"));
         }
         if moves_data && length > u64::from(OP_BYTES_MAX) {
-            return Err(VolumeError::Invalid("more than 32 MiB at once"));
+            return Err(VolumeError::Invalid("the request exceeds the maximum size of 32 MiB"));
         }
         if length == 0 && matches!(request, VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. }) {
-            return Err(VolumeError::Invalid("the status of no bytes was asked"));
+            return Err(VolumeError::Invalid(
+                "a block status request must have a non-zero length",
+            ));
         }
         Ok(())
     }
@@ -862,8 +864,8 @@ fn volume_error(error: OpError) -> VolumeError {
         OpError::NoSpace => VolumeError::NoSpace,
         OpError::Damaged => VolumeError::Damaged,
         OpError::SeqExhausted => VolumeError::Gone(
-            "its attachment has taken as many writes as it can, and the metadata servers have granted no other: can they be \
-             reached?"
+            "the attachment has run out of write sequence numbers, and the metadata servers have not granted a new \
+             attachment: check that they are reachable"
                 .to_string(),
         ),
     }

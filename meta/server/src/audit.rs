@@ -73,7 +73,7 @@ impl AuditRateLimiter {
         if *count <= AUDIT_LINES_PER_MINUTE_MAX {
             return Ok(());
         }
-        let message = format!("`{name}` has filled its share of the audit log: try again in a minute");
+        let message = format!("credential `{name}` exceeded its rate limit for requests recorded in the audit log: try again in a minute");
         if *count == AUDIT_LINES_PER_MINUTE_MAX + 1 {
             tracing::warn!("{message}");
         }
@@ -163,7 +163,7 @@ impl AuditLog {
         if let Err(error) = self.write(applied) {
             metrics::counter!("cairn_meta_audit_failures_total").increment(1);
             if self.missed <= self.written {
-                tracing::error!(path = %self.path.display(), %error, "can't write the audit log: it may get a gap");
+                tracing::error!(path = %self.path.display(), %error, "can't write the audit log: entries may be lost");
             }
             self.missed = index;
         }
@@ -255,7 +255,7 @@ impl AuditChain {
                 .map_err(|error| format!("{}: {error}", path.display()))?;
         }
         known.map_or(Ok(chain), |head| {
-            Err(format!("no line has the hash {head}: the log was cut, or written anew"))
+            Err(format!("no audit log line has the hash {head}: the log was truncated or rewritten"))
         })
     }
 
@@ -267,7 +267,7 @@ impl AuditChain {
                 break;
             }
             let bytes = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
-            let changed = || io::Error::other(format!("the log was changed at or just before line {number}"));
+            let changed = || io::Error::other(format!("the audit log was modified at or just before line {number}"));
             let Ok(line) = serde_json::from_slice::<Value>(bytes) else {
                 if !is_torn(bytes) {
                     return Err(changed());

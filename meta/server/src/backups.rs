@@ -91,7 +91,7 @@ impl Backups {
         let mut newest_s = now_s;
         for dir in &self.dirs {
             if let Err(error) = self.store_in(dir, now_s, backup) {
-                tracing::error!("can't keep a backup in {}: {error}", dir.display());
+                tracing::error!("can't write a metadata backup to {}: {error}", dir.display());
                 let before = self.times(dir).last().copied().or(*lock(&self.newest_s));
                 newest_s = newest_s.min(before.unwrap_or(self.started_s));
             }

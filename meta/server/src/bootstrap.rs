@@ -288,7 +288,7 @@ fn new_incarnation() -> ClusterIncarnation {
 /// # Errors
 /// The directory has no metadata or is damaged, or its server is running.
 pub fn read_committed_state(dir: &Path) -> Result<Backup, MetaError> {
-    let empty = || MetaError::Config(format!("{} holds no metadata: name another directory", dir.display()));
+    let empty = || MetaError::Config(format!("{} contains no Cairn metadata: specify a different directory", dir.display()));
     if !SledLogStore::exists(dir) {
         return Err(empty());
     }

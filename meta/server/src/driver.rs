@@ -284,9 +284,9 @@ impl Handle {
             Ok(Ok(result)) => return result.map_err(Status::from),
             Ok(Err(_)) => Refusal::new(
                 Code::Timeout,
-                "this metadata server stopped while it was asked: ask another one",
+                "this metadata server stopped while handling the request: try another server",
             ),
-            Err(_) => Refusal::new(Code::Timeout, "no answer in time: are enough metadata servers running?"),
+            Err(_) => Refusal::new(Code::Timeout, "the request timed out: check that a majority of the metadata servers is running"),
         };
         Err(Failure::from(refusal).into())
     }
@@ -531,7 +531,7 @@ impl Driver {
         match received.map(|it| self.node.step_snapshot(offer, it.0, it.1)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!("{error}"),
-            Err(status) => tracing::warn!("can't fetch the leader's snapshot: {}", status.message()),
+            Err(status) => tracing::warn!("can't fetch the Raft snapshot from the leader: {}", status.message()),
         }
         self.is_fetching = false;
         // The file must be renamed into place before another message starts the next download.
@@ -545,11 +545,12 @@ impl Driver {
         let refuse = |message: String| Some(Refusal::new(Code::InvalidMember, message));
         match state.members().get(&from) {
             Some(member) if member.directory != 0 && member.directory != directory => refuse(format!(
-                "metadata server {from} comes with another directory than the one that the cluster knows, so it has lost \
-                 its log: remove it from the cluster, and add it anew with another id"
+                "metadata server {from} has a different data directory than the one registered in the cluster, so it \
+                 has lost its Raft log: remove it from the cluster, and add it again with a different id"
             )),
             None if state.was_member(from) => refuse(format!(
-                "metadata server {from} was removed from the cluster: stop it; to have it back add it anew with another id"
+                "metadata server {from} was removed from the cluster: stop it; to rejoin, add it again with a \
+                 different id"
             )),
             _ => None,
         }
@@ -676,7 +677,7 @@ impl Driver {
                         leader = id,
                         term,
                         is_leader = id == self.local.id,
-                        "the leader is known anew"
+                        "leader changed"
                     );
                 }
             }

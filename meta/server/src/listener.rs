@@ -64,7 +64,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
             match handshake.await.and_then(|stream| authenticate(stream, from, &identity)) {
                 // The send fails only when the server is shutting down.
                 Ok(connection) => drop(to.send(Ok(connection)).await),
-                Err(error) => tracing::debug!(%from, %error, "a connection has ended before its first call"),
+                Err(error) => tracing::debug!(%from, %error, "connection closed before its first request"),
             }
         });
     }
@@ -198,7 +198,7 @@ impl AsyncRead for Socket {
             return self.open(cx)?.poll_read(cx, buf);
         };
         if bytes_left == 0 {
-            return Poll::Ready(Err(io::Error::other("an unauthenticated peer has sent too much")));
+            return Poll::Ready(Err(io::Error::other("an unauthenticated peer sent too much data")));
         }
         let mut allowed = ReadBuf::new(buf.initialize_unfilled_to(bytes_left.min(buf.remaining())));
         ready!(self.open(cx)?.poll_read(cx, &mut allowed))?;
@@ -328,6 +328,6 @@ mod tests {
             .read_exact(&mut [0; UNAUTHENTICATED_BYTES_MAX])
             .await
             .unwrap_err();
-        assert_eq!(error.to_string(), "an unauthenticated peer has sent too much");
+        assert_eq!(error.to_string(), "an unauthenticated peer sent too much data");
     }
 }

@@ -43,7 +43,7 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) const REPLACED_KEY: &str =
-    "this cluster key was replaced: use a file that `cairn access rotate-root` has written";
+    "the cluster key in this credential was replaced: use a credential file written by `cairn access rotate-root`";
 
 /// The reason why a metadata server failed to start or has stopped.
 #[derive(Debug, thiserror::Error)]
@@ -52,10 +52,10 @@ pub enum MetaError {
     #[error("{0}")]
     Config(String),
     /// A new cluster cannot be created in this directory, because it already contains metadata.
-    #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
+    #[error("{path} already contains metadata: start its server with `cairn serve meta`", path = .0.display())]
     AlreadyExists(PathBuf),
     /// The server cannot listen on its address.
-    #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
+    #[error("can't listen on {0} ({1}): choose another address, or stop the process that uses it")]
     Listen(SocketAddr, #[source] std::io::Error),
     /// The server's data directory or Raft log cannot be used.
     #[error("{0}")]
@@ -67,13 +67,13 @@ pub enum MetaError {
     #[error("{0}")]
     Metrics(#[source] MetricsError),
     /// The server with this id was removed from the cluster.
-    #[error("metadata server {0} was removed from the cluster: its directory is of no use any more")]
+    #[error("metadata server {0} was removed from the cluster: its data directory can no longer be used")]
     Removed(u64),
     /// The other metadata servers have rejected this one as a member.
     #[error("{0}")]
     Rejected(String),
     /// The gRPC service or the driver thread has exited unexpectedly.
-    #[error("the metadata service has ended: {0}")]
+    #[error("the metadata service stopped: {0}")]
     Service(String),
 }
 
@@ -142,7 +142,8 @@ async fn run_until(
     let credential = &config.credential;
     let Some(signer) = Signer::new(files, listed.identity().clone()) else {
         return Err(MetaError::Config(format!(
-            "the credential `{}` lacks the cluster key: on a metadata host, create one with --role meta",
+            "credential `{}` does not contain the cluster key: on a metadata host, create a credential with --role \
+             meta",
             credential.name
         )));
     };
@@ -168,7 +169,7 @@ async fn run_until(
         },
         identity,
     };
-    tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starts");
+    tracing::info!(id, address = %local.address, dir = %config.dir.display(), "metadata server starting");
     let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
     let (handle, events) = driver::channel(Succession::open(&config.dir, signer, node.state())?);
     let audit = config.audit_log.as_ref().map(|path| {
@@ -217,7 +218,7 @@ async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
         thread.join()
     });
     if !matches!(joined.await, Ok(Ok(()))) {
-        tracing::error!("the thread of the metadata server has panicked");
+        tracing::error!("the metadata server thread panicked");
     }
 }
 
@@ -234,7 +235,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), MetaError> {
         return Ok(());
     }
     Err(MetaError::Config(format!(
-        "`{}` is not an address where metadata servers find each other: write host:port",
+        "`{}` is not a valid metadata server address: expected host:port",
         address.escape_debug()
     )))
 }
@@ -250,7 +251,7 @@ fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> 
         _ if !local.ip().is_unspecified() => Ok(local.to_string()),
         Some(known) => Ok(known.to_string()),
         None => Err(MetaError::Config(format!(
-            "{local} does not say where the others find this metadata server: set `advertise`"
+            "other servers can't use the listen address {local} to reach this metadata server: set `advertise`"
         ))),
     }
 }
@@ -261,8 +262,9 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let dir = config.dir.display();
     let fail = |message: String| Err(MetaError::Config(message));
     let empty = format!(
-        "{dir} holds no metadata: `cairn meta init` creates a cluster, `cairn serve meta --join --id N` joins one, and \
-         `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
+        "{dir} contains no metadata: use `cairn meta init` to create a cluster, `cairn serve meta --join --id N` to \
+         join one, or `cairn meta recover` to recover a lost one. If this server had metadata before, check that its \
+         disk is mounted"
     );
     if config.join.is_none() && !bootstrap::is_used(&config.dir) {
         return fail(empty);
@@ -272,7 +274,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let identity = match (log.identity(), config.id) {
         (Some(Identity { id, .. }), Some(configured)) if id != configured => {
             return fail(format!(
-                "{dir} belongs to metadata server {id}, not {configured}: give each one its own directory"
+                "{dir} belongs to metadata server {id}, not {configured}: give each server its own directory"
             ));
         }
         (Some(identity), _) => identity,
@@ -291,7 +293,8 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
     match (node.state().cluster(), config.credential.cluster) {
         (Some(own), configured) if own != configured => fail(format!(
-            "this credential is for cluster {configured}, {dir} is of {own}: use another credential"
+            "this credential is for cluster {configured}, but {dir} belongs to cluster {own}: use a credential of \
+             that cluster"
         )),
         (None, _) if config.join.is_none() => fail(empty),
         _ if signer::effective_credential(&config.credential, node.state().root()).is_none() => {
@@ -303,7 +306,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
 
 pub(crate) fn new_directory(id: u64) -> Result<Identity, MetaError> {
     if id == 0 {
-        return Err(MetaError::Config("a metadata server needs an id above 0".to_string()));
+        return Err(MetaError::Config("the metadata server id must be greater than 0".to_string()));
     }
     let directory = u64::from_le_bytes(*random()).max(1);
     Ok(Identity { id, directory })
@@ -328,7 +331,7 @@ async fn join(others: Vec<String>, local: LocalMember, handle: Handle) {
         directory: local.directory,
     };
     while let Err(error) = client.add_member(request.clone()).await {
-        tracing::error!("can't be added to the cluster: {error}");
+        tracing::error!("this metadata server can't join the cluster: {error}");
         if matches!(error.code, Code::InvalidMember | Code::FeatureLevel) {
             // If the queue is full, the next attempt reports the rejection again.
             let _ = handle.try_send(Event::Rejected(Refusal::new(error.code, error.message)));
@@ -368,10 +371,10 @@ async fn serve(
             Ok(ExitReason::Removed) => MetaError::Removed(local.id),
             Ok(ExitReason::Rejected(refusal)) => MetaError::Rejected(refusal.message),
             Ok(ExitReason::Failed(error)) => MetaError::Node(error),
-            Ok(ExitReason::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
+            Ok(ExitReason::Stopped) | Err(_) => MetaError::Service("its thread exited unexpectedly".to_string()),
         }),
         result = &mut server => {
-            return Err(MetaError::Service(result.err().map_or("it closed".to_string(), |error| error.to_string())));
+            return Err(MetaError::Service(result.err().map_or("the gRPC server closed".to_string(), |error| error.to_string())));
         }
         () = listener::run(listener, local.identity.clone(), admitted) => unreachable!("the gate never ends"),
         () = &mut shutdown => Ok(()),

@@ -121,7 +121,7 @@ impl Signer {
         }
         let chosen = effective_credential(&now.file, history);
         let Some((authority, chosen)) = chosen.as_ref().and_then(Credential::authority).zip(chosen) else {
-            tracing::error!("the cluster key of this server was replaced: give it a new credential, and restart it");
+            tracing::error!("this server's cluster key was replaced: install a new credential and restart the server");
             return false;
         };
         if (&chosen.roots, authority.root().public()) == (own.roots(), own.issuer) {

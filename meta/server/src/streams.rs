@@ -46,7 +46,7 @@ pub(crate) async fn receive(dir: PathBuf, mut pieces: Streaming<SnapshotPiece>) 
     let decoding =
         tokio::task::spawn_blocking(move || snapshot_file::receive(&dir, &mut Source(queue, Default::default())));
     let passing = async move {
-        let timed_out = |_| Status::unavailable("the other end sends nothing any more");
+        let timed_out = |_| Status::unavailable("timed out waiting for data from the peer");
         while let Some(piece) = tokio::time::timeout(PIECE_TIMEOUT, pieces.message())
             .await
             .map_err(timed_out)??

@@ -194,8 +194,8 @@ impl Succession {
 
 fn superseded(by: &IncarnationCard) -> Status {
     let message = format!(
-        "this metadata server is superseded: the cluster was recovered at {}. Stop the server, and let it --join with \
-         an empty directory",
+        "this metadata server is obsolete: the cluster was recovered without it and now runs at {}. Stop this \
+         server, and start it with --join and an empty directory",
         by.addresses().join(", ")
     );
     let mut status = refusal_status(Refusal::new(Code::Superseded, message));

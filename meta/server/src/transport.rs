@@ -118,7 +118,7 @@ impl Transport {
     /// Fetches a Raft snapshot over a separate connection, so that heartbeats are not delayed. Sends [`Event::SnapshotFetched`]
     /// to the driver when done.
     pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
-        tracing::info!(%address, "fetching the leader's snapshot");
+        tracing::info!(%address, "fetching the Raft snapshot from the leader");
         let handle = self.handle.clone();
         let local = self.local.clone();
         self.runtime.spawn(async move {
@@ -203,7 +203,7 @@ impl Link {
         loop {
             tokio::select! {
                 ended = &mut call => {
-                    let status = ended.err().unwrap_or_else(|| Status::unavailable("the other end has closed the stream"));
+                    let status = ended.err().unwrap_or_else(|| Status::unavailable("the peer closed the stream"));
                     return Err((status, sent));
                 }
                 outgoing = self.messages.recv() => {
@@ -212,7 +212,7 @@ impl Link {
                     let send = send_pieces(&pieces, self.split(outgoing));
                     tokio::select! {
                         ended = &mut call => {
-                            let closed = || Status::unavailable("the other end has closed the stream");
+                            let closed = || Status::unavailable("the peer closed the stream");
                             return Err((ended.err().unwrap_or_else(closed), sent));
                         }
                         result = send => result.map_err(|status| (status, sent))?,
@@ -261,15 +261,15 @@ impl Link {
                 let _ = self.handle.try_send(Event::Rejected(refusal));
             }
             Some(_) => {
-                tracing::warn!(to = self.to, address = %self.address, "messages are refused: {}", status.message())
+                tracing::warn!(to = self.to, address = %self.address, "a peer metadata server rejects Raft messages: {}", status.message())
             }
-            None => tracing::debug!(to = self.to, address = %self.address, "connection ended: {status}"),
+            None => tracing::debug!(to = self.to, address = %self.address, "Raft connection closed: {status}"),
         }
     }
 }
 
 async fn dial(address: &str, local: &LocalMember) -> Result<MembersClient<Channel>, Status> {
-    let invalid = |_| Status::invalid_argument(format!("`{address}` is no address"));
+    let invalid = |_| Status::invalid_argument(format!("`{address}` is not a valid address"));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(invalid)?;
     let endpoint = endpoint
         .http2_keep_alive_interval(KEEPALIVE.0)
@@ -289,7 +289,7 @@ async fn fetch(address: &str, local: &LocalMember, succession: &Succession) -> R
     attach_card(request.metadata_mut(), succession.card().as_ref());
     let open = async { dial(address, local).await?.fetch_snapshot(request).await };
     let opened = tokio::time::timeout(streams::PIECE_TIMEOUT, open).await;
-    let pieces = opened.map_err(|_| Status::unavailable("the other end does not answer"))??;
+    let pieces = opened.map_err(|_| Status::unavailable("the peer is not responding"))??;
     streams::receive(local.dir.clone(), pieces.into_inner()).await
 }
 
@@ -298,7 +298,7 @@ async fn send_pieces(pieces: &mpsc::Sender<RaftPiece>, message: Vec<RaftPiece>) 
         pieces
             .send_timeout(piece, SEND_TIMEOUT)
             .await
-            .map_err(|_| Status::unavailable("the other end takes nothing any more"))?;
+            .map_err(|_| Status::unavailable("the peer stopped accepting data"))?;
     }
     Ok(())
 }

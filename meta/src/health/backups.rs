@@ -46,7 +46,7 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
             report(ProblemCode::BackupDamaged, name, &damage.volume, &message);
         }
         if let Some(failure) = store.sweep_failure() {
-            let message = || format!("the sweep of store `{name}` has failed: {}", failure.message);
+            let message = || format!("the sweep (garbage collection) of backup store `{name}` failed: {}", failure.message);
             report(ProblemCode::BackupFailing, name, "", &message);
         }
     }
@@ -54,7 +54,7 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
         if problem.code == ProblemCode::NoMover.as_str() {
             problem.extent = 1;
         } else if problem.extent > 1 {
-            problem.message = format!("{} cases, such as: {}", problem.extent, problem.message);
+            problem.message = format!("{} occurrences, for example: {}", problem.extent, problem.message);
         }
         problem
     });
@@ -62,7 +62,8 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
 }
 
 pub(crate) fn no_mover_message(store: &str) -> String {
-    format!("no running mover has store `{store}`: start `cairn serve mover` with a section [stores.{store}]")
+    format!("no running mover is configured for backup store `{store}`: start `cairn serve mover` with a \
+         [stores.{store}] section in its configuration")
 }
 
 fn describe(code: ProblemCode, Finding { volume, store, .. }: &Finding, series: Option<&Series>) -> String {
@@ -73,17 +74,18 @@ fn describe(code: ProblemCode, Finding { volume, store, .. }: &Finding, series: 
                 .last
                 .map(|it| format!(" since {}", utc(it.time_ms)))
                 .unwrap_or_default();
-            format!("`{volume}` has had no backup in store `{store}`{since}: see `cairn backup jobs`")
+            format!("`{volume}` has not been backed up to store `{store}`{since}: see `cairn backup jobs`")
         }
         ProblemCode::BackupFailing => {
             let why = series.failure.map(|(_, it)| format!(": {} ({})", it.message, it.code));
             format!(
-                "the last backup of `{volume}` to store `{store}` has failed{}",
+                "the last backup of `{volume}` to store `{store}` failed{}",
                 why.unwrap_or_default()
             )
         }
         ProblemCode::BackupDamaged => format!(
-            "the last backup of `{volume}` in store `{store}` lacks {} that the cluster can't read: keep older backups",
+            "the last backup of `{volume}` in store `{store}` is missing {} of data that the cluster could not read: \
+             keep the older backups",
             ByteSize(series.lost_bytes)
         ),
         _ => no_mover_message(store),

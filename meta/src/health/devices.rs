@@ -43,7 +43,8 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     let node = cluster.state.nodes().get(&device.node).map_or("?", |node| &node.name);
     if cluster.state.is_device_revoked(device) {
         let text = format!(
-            "device {id} of node `{node}` is shut out, because `{}` was revoked: its replicas are made elsewhere",
+            "device {id} of node `{node}` is excluded from the cluster because credential `{}` was revoked: its \
+             replicas are being rebuilt on other devices",
             device.principal
         );
         return (!cluster.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, text));
@@ -52,7 +53,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         return Some((
             ProblemCode::DeviceLostWrites,
             format!(
-                "device {id} of node `{node}`: {}; replace it, or format it anew",
+                "device {id} of node `{node}`: {}; replace or reformat the device",
                 device.problem
             ),
         ));
@@ -61,8 +62,8 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         return Some((
             ProblemCode::DeviceFailed,
             format!(
-                "device {id} of node `{node}` can't acknowledge writes ({}). The node opens it anew once its disk \
-                 takes writes. If the disk is lost, {}",
+                "device {id} of node `{node}` can't complete writes ({}). The node reopens it once the disk accepts \
+                 writes again. If the disk has failed permanently, {}",
                 found.error(),
                 removal_advice(cluster, id)
             ),
@@ -73,7 +74,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
         !found.draining && !cluster.state.is_in_maintenance(id) && cluster.leader.is_alive(device.node, cluster.now);
     if device.unresponsive && is_expected && !cluster.leader.is_served(id, cluster.now) {
         let text = format!(
-            "node `{node}` does not serve device {id} ({}): bring the disk back, or {}",
+            "device {id} of node `{node}` is down ({}) although the node is up: reconnect the disk, or {}",
             device.attributes.hardware.path,
             removal_advice(cluster, id)
         );
@@ -84,13 +85,13 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     if let Some(scrub) = scrub.filter(|scrub| scrub.damaged_blocks + scrub.damaged_metadata > 0) {
         let metadata = match scrub.damaged_metadata {
             0 => String::new(),
-            parts => format!(" and {parts} parts of its own metadata"),
+            parts => format!(" and {parts} damaged parts of its own metadata"),
         };
         return Some((
             ProblemCode::DeviceDamaged,
             format!(
-                "device {id} of node `{node}` holds {} blocks that can't be read as they were written{metadata}: other \
-                 replicas are read instead; check the disk",
+                "device {id} of node `{node}` has {} corrupt or unreadable blocks{metadata}: reads are served from \
+                 other replicas; check the disk",
                 scrub.damaged_blocks
             ),
         ));
@@ -98,7 +99,7 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     let scrub = scrub.filter(|scrub| scrub.overdue)?;
     let percent = (scrub.checked_blocks.saturating_mul(100) / scrub.data_blocks.max(1)).min(99);
     let message = format!(
-        "the scrub of device {id} of node `{node}` has not ended within its interval ({percent} % done). Raise \
+        "the scrub of device {id} of node `{node}` did not finish within its interval ({percent} % done). Raise \
          `scrub_rate` or `scrub_interval`, or check the disk"
     );
     Some((ProblemCode::ScrubOverdue, message))
@@ -112,11 +113,11 @@ fn removal_advice(cluster: &ClusterView<'_>, id: &DeviceId) -> String {
         format!("run `cairn device remove {}`", id.uuid)
     } else if cluster.state.devices().len() > EAGER_DEVICES_MAX {
         // Skip the drain check: it searches a target for every replica, and a large cluster may have many lost devices.
-        format!("try to give it up with `cairn device drain {}`", id.uuid)
+        format!("try to rebuild its replicas elsewhere with `cairn device drain {}`", id.uuid)
     } else if cluster.state.check_drain(*id, &unresponsive()).is_ok() {
-        format!("give it up with `cairn device drain {}`", id.uuid)
+        format!("rebuild its replicas elsewhere with `cairn device drain {}`", id.uuid)
     } else {
-        "put in a blank disk: no other device can take its replicas".to_string()
+        "add a blank disk: no other device can hold its replicas".to_string()
     }
 }
 

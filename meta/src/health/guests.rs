@@ -25,18 +25,18 @@ pub(super) fn waiting(cluster: &ClusterView<'_>, waits: &[GuestWait]) -> Vec<Pro
     let waits = Vec::from_iter(waits.iter().filter(|wait| !is_at_quota(wait)));
     let named = waits.iter().take(PROBLEMS_MAX).map(|wait| {
         let advice = match wait.reason() {
-            WaitReason::Attachment | WaitReason::Metadata => "Check the metadata servers, and the log of its export",
-            WaitReason::Replicas => "Check its nodes, and the network between them and its export",
-            WaitReason::Comparison => "It ends by itself",
-            WaitReason::Space => "Add devices, or delete what is not needed",
-            WaitReason::Key => "Check the keys of its export",
-            WaitReason::Origin => "Check the nodes of that snapshot",
-            WaitReason::Devices | WaitReason::Unspecified => "Check the load on its nodes, and their disks",
+            WaitReason::Attachment | WaitReason::Metadata => "Check the metadata servers and the log of the volume's export",
+            WaitReason::Replicas => "Check the volume's nodes, and the network between them and its export",
+            WaitReason::Comparison => "No action is needed: I/O resumes automatically",
+            WaitReason::Space => "Add devices, or delete unneeded volumes and snapshots",
+            WaitReason::Key => "Check the key-encryption keys configured for the volume's export",
+            WaitReason::Origin => "Check the nodes that store that snapshot",
+            WaitReason::Devices | WaitReason::Unspecified => "Check the load and the disks of the volume's nodes",
         };
         Problem::new(ProblemCode::GuestWaits, format!("{}. {advice}", wait.message)).about(&wait.volume)
     });
     let more = waits.len().saturating_sub(PROBLEMS_MAX);
-    let others = Problem::new(ProblemCode::GuestWaits, format!("guests of {more} more volumes wait"));
+    let others = Problem::new(ProblemCode::GuestWaits, format!("guest I/O is blocked on {more} more volumes"));
     named
         .chain((more > 0).then_some(others.with_extent(more as u64)))
         .collect()
@@ -59,8 +59,8 @@ pub(super) fn exports_down(cluster: &ClusterView<'_>, access: &Access) -> Vec<Pr
             (Some(first), count) => format!("`{}` and {} more", first.volume, count - 1),
         };
         let message = format!(
-            "export `{name}` is down, so guests can't reach {volumes}. Start it. If its host is gone for good, start \
-             the guests elsewhere, and run `cairn export remove {name}`"
+            "export `{name}` is down, so guests can't access {volumes}. Start the export. If its host is permanently \
+             lost, start the guests on another host and run `cairn export remove {name}`"
         );
         Problem::new(ProblemCode::ExportDown, message)
             .about(name)

@@ -17,14 +17,14 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         .filter(|(id, node)| node.maintenance_until_ms.is_none() && !cluster.leader.is_alive(**id, cluster.now))
     {
         let last_seen_ms = cluster.leader.last_seen_ms_ago(*id, cluster.now);
-        let since = last_seen_ms.map_or("since this leader took over".to_string(), |ms| {
+        let since = last_seen_ms.map_or("since the current leader was elected".to_string(), |ms| {
             format!("for {} s", ms / 1000)
         });
         report(
             Problem::new(
                 ProblemCode::NodeDown,
                 format!(
-                    "node `{}` is down (no heartbeat {since}). Check its host, and start it or remove it",
+                    "node `{}` is down (no heartbeat {since}). Check its host, then start or remove the node",
                     node.name
                 ),
             )
@@ -37,7 +37,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         let is_expected = node.maintenance_until_ms.is_some() || node.draining.is_some();
         if !equipped.contains(id) && !is_expected && cluster.leader.is_alive(*id, cluster.now) {
             let name = &node.name;
-            let cure = format!("put in a blank disk, or stop the node and run `cairn node remove {name}`");
+            let cure = format!("add a blank disk, or stop the node and run `cairn node remove {name}`");
             report(
                 Problem::new(
                     ProblemCode::NodeWithoutDevice,

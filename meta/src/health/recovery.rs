@@ -33,24 +33,24 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
                 .filter(|(origin, _)| state.source_of(origin).is_none())
                 .map(|(_, count)| count)
                 .sum::<usize>(),
-            "that are clones of a snapshot which the recovery has not brought back",
+            "cloned from a snapshot that the metadata recovery did not restore",
         ),
         (
             ProblemCode::AttachmentUnknown,
             unclaimed
                 .filter(|id| cluster.leader.observations().is_held(**id, cluster.state, cluster.now))
                 .count(),
-            "whose client has not reported since the recovery, and may need a new credential",
+            "whose client has not reported since the metadata recovery and may need a new credential",
         ),
         (
             ProblemCode::VolumesNotServed,
             state.discovered().len(),
-            "that are not served since the recovery",
+            "that have been offline since the metadata recovery",
         ),
         (
             ProblemCode::NewerReplica,
             state.recovery().newer.len(),
-            "with a late replica that may be newer than what is served",
+            "with a replica that came online after the metadata recovery and may have newer data than is being served",
         ),
     ] {
         if count > 0 {

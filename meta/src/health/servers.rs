@@ -14,18 +14,18 @@ use crate::limits::{BACKUP_OLD_S, VERSIONS_MAX};
 pub(super) fn leadership(cluster: &ClusterView<'_>) -> Option<Problem> {
     if cluster.status.leader == 0 {
         return Some(Problem::new( ProblemCode::NoLeader,
-            "no metadata server leads: volumes in use go on, nothing can be changed; start the others until a majority \
-             runs".to_string(),
+            "the metadata servers have no leader (no quorum): I/O to attached volumes continues, but no changes are \
+             possible; start metadata servers until a majority is running".to_string(),
         ));
     }
     if cluster.is_anything_unknown() {
         let why = match cluster.is_leader {
-            true => "a new leader has not heard everybody yet",
-            false => "the leader does not answer",
+            true => "a newly elected leader has not received reports from all nodes and clients yet",
+            false => "the metadata leader is not responding",
         };
         return Some(Problem::new(
             ProblemCode::HealthUnknown,
-            format!("{why}: ask again in 5 s"),
+            format!("{why}: check again in 5 s"),
         ));
     }
     None
@@ -48,7 +48,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         report(
             Problem::new(
                 ProblemCode::MetaDown,
-                format!("metadata server {id} ({address}) is down. Start it, or remove it"),
+                format!("metadata server {id} ({address}) is down. Start it, or remove it from the cluster"),
             )
             .about(id),
         );
@@ -65,7 +65,8 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         && !is_trial
     {
         let message = format!(
-            "the cluster has {} of 3 metadata servers, so none may fail. Add {missing} more",
+            "the cluster has only {} of the recommended 3 metadata servers, so it can't tolerate the failure of one. \
+             Add {missing} more",
             members.len()
         );
         report(Problem::new(ProblemCode::MetaFew, message).with_extent(missing));
@@ -90,7 +91,8 @@ pub(crate) fn versions(cluster: &ClusterView<'_>) -> Vec<VersionCount> {
 
 pub(super) fn mixed_versions(versions: &[VersionCount]) -> Option<Problem> {
     let count = versions.len() as u64;
-    let message = format!("the servers run {count} versions of Cairn. Bring all to one: `cairn upgrade` lists them");
+    let message = format!("the servers run {count} different versions of Cairn. Upgrade all of them to the same version: `cairn \
+         upgrade` lists them");
     (count > 1).then(|| Problem::new(ProblemCode::VersionsMixed, message).with_extent(count))
 }
 
@@ -99,7 +101,7 @@ pub(super) fn old_metadata_backup(cluster: &ClusterView<'_>) -> Option<Problem> 
     let age_s = cluster.unix_ms.saturating_sub(cluster.leader.metadata_backup_ms()) / 1000;
     let message = || {
         format!(
-            "the metadata has had no backup for {} h: the leader's log says why",
+            "the metadata has not been backed up for {} h: see the leader's log for the cause",
             age_s / 3600
         )
     };

@@ -51,39 +51,39 @@ fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, 
     let Some(verdict) = verdict.filter(|it| is_paused || it.phase != Phase::Paused) else {
         return (
             BalanceState::Unspecified,
-            "unknown: the leader looks in a moment".to_string(),
+            "unknown: the leader has not evaluated the balance yet".to_string(),
         );
     };
     let (kind, message) = match if is_paused { Phase::Paused } else { verdict.phase } {
         Phase::Balanced => (BalanceState::Balanced, "balanced".into()),
         Phase::Moving => (
             BalanceState::Moving,
-            format!("moving, about {} left", ByteSize(verdict.remaining_bytes)),
+            format!("moving replicas, about {} left", ByteSize(verdict.remaining_bytes)),
         ),
         Phase::Freeing => (
             BalanceState::Freeing,
-            "devices free the space of moved or deleted replicas".into(),
+            "devices are freeing the space of moved or deleted replicas".into(),
         ),
-        Phase::Paused => (BalanceState::Paused, "paused until `cairn balance resume`".into()),
-        Phase::AwaitsRepairs => (BalanceState::Waiting, "waits for repairs and drains".into()),
+        Phase::Paused => (BalanceState::Paused, "paused; resume with `cairn balance resume`".into()),
+        Phase::AwaitsRepairs => (BalanceState::Waiting, "waiting for repairs and drains to finish".into()),
         Phase::AwaitsDevices => (
             BalanceState::Waiting,
-            "waits for devices that are down or have just started".into(),
+            "waiting for devices that are down or have just started".into(),
         ),
-        Phase::Blocked => (BalanceState::Blocked, "no move would help".into()),
+        Phase::Blocked => (BalanceState::Blocked, "no permitted replica move would improve the balance".into()),
     };
     let why = verdict
         .blocked
         .as_ref()
         .map(|(device, obstacles)| match obstacles.counts.is_empty() {
-            true => format!(": {} has no replica of a healthy group", state.describe_device(device)),
-            false => format!(": no replica can leave {} ({obstacles})", state.describe_device(device)),
+            true => format!(": {} has no replica that can be moved (only replicas of healthy groups can)", state.describe_device(device)),
+            false => format!(": no replica can be moved off {} ({obstacles})", state.describe_device(device)),
         });
     let (low, high) = verdict.levels;
     (
         kind,
         format!(
-            "{message} (levels {low} to {high} % of the weighted capacity){}",
+            "{message} (device utilization {low} to {high} % of weighted capacity){}",
             why.unwrap_or_default()
         ),
     )
@@ -92,30 +92,31 @@ fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, 
 fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
     let has_space = space::percent(pool.used_bytes, pool.capacity_bytes) < NEARLY_FULL_PERCENT;
     let cure = match shown.balance() {
-        BalanceState::Paused if has_space => "Other devices have room: run `cairn balance resume`",
-        BalanceState::Moving | BalanceState::Freeing if has_space => "Cairn moves replicas to emptier devices",
+        BalanceState::Paused if has_space => "Other devices have free space, but balancing is paused: run `cairn balance resume`",
+        BalanceState::Moving | BalanceState::Freeing if has_space => "Cairn is moving replicas to devices with more free space",
         BalanceState::Blocked if has_space => {
-            "The emptier devices can't help, and `cairn balance status` says why. Add a device beside it, or a node"
+            "Replicas can't be moved to the devices with free space: `cairn balance status` shows why. Add a device \
+             to the same node, or add a node"
         }
         BalanceState::Waiting if has_space => {
-            "Other devices have room, and `cairn balance status` says what Cairn waits for"
+            "Other devices have free space, but balancing is waiting: `cairn balance status` shows why"
         }
-        _ => "Add devices, or delete what is not needed",
+        _ => "Add devices, or delete unneeded volumes and snapshots",
     };
     let device = state.describe_device(&pool.fullest);
     let percent = shown.fullest_percent;
     let others = match pool.nearly_full.saturating_sub(1) {
         0 => String::new(),
-        count => format!(" ({count} more at {NEARLY_FULL_PERCENT} % or above)"),
+        count => format!(" ({count} more devices are at least {NEARLY_FULL_PERCENT} % full)"),
     };
     let (code, effect) = match state.devices()[&pool.fullest].fullness() {
-        Fullness::Full => (ProblemCode::PoolFull, ", and refuses new data"),
-        _ if pool.is_closed => (ProblemCode::PoolFull, ", so new volumes have no place"),
+        Fullness::Full => (ProblemCode::PoolFull, " and rejects new data"),
+        _ if pool.is_closed => (ProblemCode::PoolFull, ", so new volumes can't be placed"),
         Fullness::Closed | Fullness::NearlyFull => (ProblemCode::NearlyFull, ""),
         Fullness::Normal => {
             let days = shown.full_in_days.filter(|days| *days < FORECAST_DAYS)?;
             let message = format!(
-                "the {} devices are full in about {days} days. Add devices",
+                "the {} devices will be full in about {days} days at the current growth rate. Add devices",
                 shown.medium()
             );
             return Some(Problem::new(ProblemCode::NearlyFull, message));
@@ -135,8 +136,8 @@ pub(crate) fn misplaced(cluster: &ClusterView<'_>, access: &Access) -> Option<Pr
     let group = groups.find(|id| cluster.may_access(access, Rpc::GetVolume, id.volume))?;
     let name = cluster.state.volumes()[&group.volume].display_name();
     let message = format!(
-        "replicas do not fit their volume's medium or profile, such as those of `{name}`, and no device can take them. \
-         `cairn explain heal` says why"
+        "some replicas, such as those of volume `{name}`, are on devices that do not match the volume's medium or \
+         profile, and no suitable device is available. `cairn explain heal` shows why"
     );
     Some(Problem::new(ProblemCode::ReplicasMisplaced, message))
 }

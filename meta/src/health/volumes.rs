@@ -49,7 +49,7 @@ pub(super) fn check(
     let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
     if totals.below_quorum > 0 {
         let volumes = describe_volumes(cluster, unhealthy, |group| group.below_quorum, "unavailable");
-        let cure = "I/O waits until enough replicas are back. Bring back the nodes and devices that are down";
+        let cure = "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back online";
         report(
             Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
                 .with_extent(totals.below_quorum),
@@ -57,14 +57,14 @@ pub(super) fn check(
     }
     if totals.one_left > 0 {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::has_one_left, "down to one replica");
-        let cure = "One more failure may lose data. Bring back the nodes and devices that are down";
+        let cure = "One more failure may cause data loss. Bring the nodes and devices that are down back online";
         report(Problem::new(ProblemCode::OneReplicaLeft, format!("{volumes}. {cure}")).with_extent(totals.one_left));
     }
     if totals.degraded > totals.in_maintenance {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::is_degraded, "degraded");
         let cure = match (totals.filling, HealSettings::of(cluster.state).timeout().as_secs()) {
-            (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
-            _ => "Cairn is filling the missing replicas".to_string(),
+            (0, after) => format!("Cairn rebuilds a replica on another device once its device has been down for {after} s"),
+            _ => "Cairn is rebuilding the missing replicas".to_string(),
         };
         report(
             Problem::new(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"))
@@ -80,8 +80,8 @@ pub(super) fn check(
             Problem::new(
                 ProblemCode::NoSpare,
                 format!(
-                    "{} replicas of {} are lost, and no other device can take them: \
-                 add a node, or bring the old ones back. `cairn explain heal` says more",
+                    "{} replicas of {} are lost, and no other device can hold them: add a node, or bring the failed \
+                     nodes back online. See `cairn explain heal` for details",
                     totals.no_spare,
                     that(no_spare)
                 ),
@@ -94,7 +94,8 @@ pub(super) fn check(
             Problem::new(
                 ProblemCode::VolumesDamaged,
                 format!(
-                    "blocks of {} are damaged on some device and not repaired yet: other replicas are read instead",
+                    "some blocks of {} are corrupt on a device and not repaired yet: reads are served from other \
+                     replicas",
                     that(|condition| condition.damaged)
                 ),
             )
@@ -108,7 +109,8 @@ pub(super) fn check(
         report(Problem::new(
             ProblemCode::RepairWorkerAtWork,
             format!(
-                "nobody uses {}: a node fills up the replicas meanwhile, and gives way to any client",
+                "a storage node is repairing the replicas of {} in the background while no guest is attached; any \
+                 client can still attach at any time",
                 that(cared_for)
             ),
         ));
@@ -165,10 +167,11 @@ fn describe_volumes(
 /// (`is_partial`), or only the worst volumes were kept (`is_cut`).
 pub(super) fn incomplete_count(totals: &Totals, is_partial: bool, is_cut: bool) -> Option<Problem> {
     let message = match is_partial {
-        true => "the leader still counts the volumes that are not healthy, so the numbers are too low: ask again soon"
+        true => "the leader is still counting unhealthy volumes, so the reported numbers are too low: check again shortly"
             .to_string(),
         false => format!(
-            "{} volumes are not healthy, and {} of them unavailable. The other problems count only the worst",
+            "{} volumes are unhealthy, of which {} are unavailable. The other health problems count only the worst \
+             affected volumes",
             totals.unhealthy_volumes, totals.unavailable_volumes
         ),
     };
@@ -195,7 +198,8 @@ pub(super) fn blocked_clones(
     let count = clones.len();
     let name = &cluster.state.volumes()[clones.first()?].name;
     let message =
-        format!("clones that wait for their origin: {count}, such as `{name}`. Bring back the nodes that are down");
+        format!("clones blocked because their origin snapshot is unreachable: {count}, such as `{name}`. Bring the nodes \
+             that are down back online");
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
 }
 
@@ -214,7 +218,7 @@ pub(super) fn failing_schedules(cluster: &ClusterView<'_>, access: &Access) -> O
         count => format!(" and {count} more"),
     };
     let message = format!(
-        "scheduled snapshots fail for volume `{}`{more}: {}",
+        "scheduled snapshots are failing for volume `{}`{more}: {}",
         cluster.state.volumes()[&id].name,
         why.message
     );
@@ -242,9 +246,10 @@ pub(crate) fn unfinished(cluster: &ClusterView<'_>, access: &Access) -> Vec<Prob
             return None;
         }
         let message = match volume.history.import {
-            Some(_) => format!("an import into volume `{name}` has ended before it was complete: it is being undone"),
+            Some(_) => format!("an import into volume `{name}` was interrupted and is being rolled back"),
             None => format!(
-                "a command has left volume `{name}` unfinished: run it again, or run `cairn volume delete {name} --now`"
+                "volume `{name}` is incomplete because the command that was creating it was interrupted: run that \
+                 command again, or run `cairn volume delete {name} --now`"
             ),
         };
         Some(Problem::new(ProblemCode::VolumeUnfinished, message).about(name))

@@ -55,10 +55,10 @@ impl Clocks {
             let all = self
                 .readings
                 .iter()
-                .map(|(id, time)| format!("server {id} says {}", utc(*time)));
+                .map(|(id, time)| format!("server {id} reports {}", utc(*time)));
             let message = format!(
-                "the clocks of the metadata servers disagree ({}): nothing expires, and no schedule runs, until a \
-                 majority agree. Set them with NTP",
+                "clock skew between the metadata servers ({}): expiry and schedules are suspended until a majority \
+                 of the clocks agree. Synchronize them with NTP",
                 Vec::from_iter(all).join(", ")
             );
             return Vec::from_iter(
@@ -72,7 +72,8 @@ impl Clocks {
         let message = |(id, time): (&u64, &u64)| {
             let seconds = time.abs_diff(agreed) / 1000;
             let way = if *time > agreed { "ahead of" } else { "behind" };
-            format!("the clock of metadata server {id} is {seconds} s {way} the others, which count: set it with NTP")
+            format!("clock skew: metadata server {id} is {seconds} s {way} the majority, whose time the cluster uses. \
+                 Synchronize its clock with NTP")
         };
         wrong
             .map(|it| Problem::new(ProblemCode::ClockWrong, message(it)).about(it.0))

@@ -111,16 +111,16 @@ fn fill_causes(cluster: &ClusterView<'_>, configure: &mut command::ConfigureGrou
         change.cause = match ejected {
             None => continue,
             Some(device) if costs_no_replica && group.moving.as_ref().is_some_and(|it| it.from == *device) => {
-                "its replica has moved".to_string()
+                "the replica was moved to another device".to_string()
             }
             Some(device) if cluster.state.is_device_revoked(&cluster.state.devices()[device]) => {
-                "its credential was revoked".to_string()
+                "the credential of the device's node was revoked".to_string()
             }
             Some(device) if cluster.leader.report(device).is_some_and(|report| report.failed) => {
-                "it can't acknowledge writes".to_string()
+                "the device can't complete writes".to_string()
             }
-            Some(device) if !cluster.leader.is_served(device, cluster.now) => "it is down".to_string(),
-            Some(_) => "its client finds it cut off, slow or behind".to_string(),
+            Some(device) if !cluster.leader.is_served(device, cluster.now) => "the device is down".to_string(),
+            Some(_) => "the client reports the device as unreachable, slow or lagging".to_string(),
         };
     }
 }

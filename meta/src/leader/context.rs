@@ -52,12 +52,12 @@ fn check_leader(is_leader: bool, status: &MetaStatus) -> Result<(), Refusal> {
     if status.leader == status.id {
         return Err(Refusal::new(
             Code::NotReady,
-            "a new leader is just taking over: try again",
+            "a newly elected leader is still taking over: try again",
         ));
     }
     Err(Refusal::new(
         Code::NotLeader,
-        "this metadata server does not lead: ask the leader",
+        "this metadata server is not the leader: send the request to the leader",
     ))
 }
 

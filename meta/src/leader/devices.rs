@@ -299,7 +299,7 @@ impl Leader {
         if self.observations.is_unknown(device, now) {
             return Err(Refusal::new(
                 Code::Busy,
-                "a new leader is just finding out which devices are there: try again",
+                "a newly elected leader is still checking which devices are up: try again",
             ));
         }
         Ok(())

@@ -108,10 +108,10 @@ impl Leader {
         cx.check_leader()?;
         if request.plugged.len().max(request.dead.len()).max(request.freezes.len()) > REPORTED_GUESTS_MAX {
             return Err(invalid(format!(
-                "report at most {REPORTED_GUESTS_MAX} guests at a time"
+                "at most {REPORTED_GUESTS_MAX} guests can be reported per request"
             )));
         }
-        let export = parse(&request.export_id, "the export's id")?;
+        let export = parse(&request.export_id, "the export id")?;
         let mut report = GuestReport::default();
         let mut response = ReportGuestsResponse::default();
         for (name, guest) in &request.plugged {
@@ -120,7 +120,7 @@ impl Leader {
             report.plugged.extend(id.map(|id| (id, single_line(guest))));
         }
         for dead in request.dead {
-            let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest's id")?);
+            let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest id")?);
             if self.view(cx).may_access(access, Rpc::ReportGuests, id)
                 && cx.state.volumes()[&id].guests.name() == Some(name)
             {
@@ -205,7 +205,7 @@ impl ClusterView<'_> {
             return Ok(());
         };
         let message = format!(
-            "volume `{}` is in use by {guest}: unplug it there first, or say --force",
+            "volume `{}` is in use by {guest}: detach it from that guest first, or use --force",
             volume.name
         );
         Err(Refusal::new(Code::VolumeAttached, message))

@@ -129,7 +129,7 @@ fn shutdown_blocker(cluster: &ClusterView<'_>, node: Option<NodeId>, member: Opt
         .peekable();
     held.peek()?;
     if cluster.is_anything_unknown() {
-        return Some("a new leader is finding out who is there".to_string());
+        return Some("a newly elected leader is still checking which nodes and clients are up".to_string());
     }
     // A guest that has just attached has not reported yet, so every guest counts as alive until it is known to be dead.
     let has_guest = |id: &VolumeId| {
@@ -154,12 +154,12 @@ fn shutdown_blocker(cluster: &ClusterView<'_>, node: Option<NodeId>, member: Opt
     let stopped = with_clones(cluster, &outage.stopped, |id| own.contains(id) || is_leaving(id));
     let count = stopped.iter().filter(|id| has_guest(id)).count();
     if count > 0 {
-        return Some(format!("volumes in use would stop ({count})"));
+        return Some(format!("volumes in use would become unavailable ({count})"));
     }
 
     // Meta must keep its quorum: exports call it to release their volumes, and waiting hosts call it to leave.
     let mut staying = members(cluster);
     staying.retain(|it| it.state() == admin::State::Up && !approvals.leaving_members.contains_key(&it.id));
     let is_needed = staying.iter().any(|it| Some(it.id) == member) && (staying.len() - 1) * 2 <= state.members().len();
-    is_needed.then(|| "volumes are in use, and the metadata servers would lose their majority".to_string())
+    is_needed.then(|| "volumes are in use, and the metadata servers would lose quorum".to_string())
 }

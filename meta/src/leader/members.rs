@@ -150,15 +150,15 @@ pub fn check_remaining_quorum(cluster: &ClusterView<'_>, id: u64) -> Result<(), 
         // The error below could make an operator remove a healthy server that has not yet responded to the new leader.
         return Err(Refusal::new(
             Code::NotReady,
-            "a new leader is just finding out which metadata servers are there: try again",
+            "a newly elected leader is still checking which metadata servers are up: try again",
         ));
     }
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     Err(Refusal::new(
         Code::MemberNeeded,
         format!(
-            "without metadata server {id} only {} of the {} that are left would answer, and {needed} are needed: start again or remove \
-             those that are missing first ({})",
+            "removing metadata server {id} would break quorum: only {} of the remaining {} servers are up, and \
+             {needed} are needed. First restart or remove the servers that are down ({})",
             ready.len(),
             members.len() - 1,
             missing.join(", ")

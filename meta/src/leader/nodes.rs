@@ -90,13 +90,14 @@ impl Leader {
         incarnation: Vec<u8>,
     ) -> Result<HeartbeatResponse, Refusal> {
         if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
-            return Err(invalid(format!("a node serves at most {DEVICES_PER_NODE_MAX} devices")));
+            return Err(invalid(format!("a node may have at most {DEVICES_PER_NODE_MAX} devices")));
         }
         let none = HeldChanges::default();
         let held = request.held.as_ref().unwrap_or(&none);
         if held.added.len() + held.removed.len() > HELD_VOLUMES_MAX || request.damaged.len() > DAMAGED_VOLUMES_MAX {
             return Err(invalid(format!(
-                "a heartbeat names at most {HELD_VOLUMES_MAX} volumes that are held and {DAMAGED_VOLUMES_MAX} with damage"
+                "a heartbeat may list at most {HELD_VOLUMES_MAX} attached volumes and {DAMAGED_VOLUMES_MAX} damaged \
+                 volumes"
             )));
         }
         let node = NodeId(request.node_id);
@@ -259,7 +260,8 @@ impl Leader {
         let views: usize = request.replicas.iter().map(|replica| replica.views.len()).sum();
         if views.max(request.replicas.len()) > USAGE_PAGE_MAX {
             return Err(invalid(format!(
-                "a page has at most {USAGE_PAGE_MAX} replicas and views"
+                "a page of a usage report may contain at most {USAGE_PAGE_MAX} replicas and views (snapshots or \
+                 current data)"
             )));
         }
         if request.first {
@@ -309,7 +311,7 @@ impl ClusterView<'_> {
         let node = NodeId(request.node_id);
         check_node(self, access, node, run_id(&request.run_id)?)?;
         let policy = self.leader.retention.policies.of(node);
-        let policy = policy.ok_or_else(|| Refusal::new(Code::Busy, "a new leader has no policy yet: try again"))?;
+        let policy = policy.ok_or_else(|| Refusal::new(Code::Busy, "a newly elected leader has not computed the tenant policy yet: try again"))?;
         let key = |(id, layer): &(VolumeId, Layer)| cairn_api::admin::SnapshotKey {
             volume_id: id.0,
             layer: layer.0,
@@ -330,19 +332,19 @@ pub fn check_node(cluster: &ClusterView<'_>, access: &Access, id: NodeId, run: [
     match cluster.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
         None => Err(Refusal::new(
             Code::NodeNotFound,
-            format!("no storage node has the id {id}: register it again"),
+            format!("storage node id {id} not found: the node must register again"),
         )),
         Some(node) if node.principal != access.name => Err(Refusal::new(
             Code::Denied,
             format!(
-                "`{}` may not speak for node `{}`: use that node's credential",
+                "credential `{}` is not permitted to act for node `{}`: use that node's credential",
                 access.name, node.name
             ),
         )),
         Some(node) if node.run != run => Err(Refusal::new(
             Code::NodeSuperseded,
             format!(
-                "another process has registered as node `{}` since: stop one of the two, or give it another name",
+                "another process has since registered as node `{}`: stop one of the two, or give it a different name",
                 node.name
             ),
         )),
@@ -360,7 +362,7 @@ pub fn check_own(cluster: &ClusterView<'_>, access: &Access, node: NodeId, devic
     if is_own(cluster, access, node, device) {
         return Ok(());
     }
-    let message = format!("`{}` may not speak for device {device}: register it first", access.name);
+    let message = format!("credential `{}` is not permitted to report for device {device}: the device must be registered first", access.name);
     Err(Refusal::new(Code::Denied, message))
 }
 

@@ -104,7 +104,7 @@ pub fn matches_key((code, subject): &Key, problem: &Problem) -> bool {
 fn mute_end_reason(key: &Key, mute: &Mute, problems: &[Problem], now_ms: u64) -> Option<&'static str> {
     let is_worse = |it: &Problem| matches_key(key, it) && mute.extents.get(&it.subject) < Some(&it.extent);
     match mute.until_ms <= now_ms {
-        true => Some("its time is over"),
+        true => Some("the mute expired"),
         false => problems.iter().any(is_worse).then_some("the problem got worse"),
     }
 }

@@ -81,7 +81,7 @@ impl Leader {
         check_count(request.open.len(), OPEN_SNAPSHOTS_MAX)?;
         if request.address.len() > TEXT_BYTES_MAX {
             return Err(invalid(format!(
-                "a client may say at most {TEXT_BYTES_MAX} bytes of itself"
+                "the client description must be at most {TEXT_BYTES_MAX} bytes long"
             )));
         }
         // Other tenants must not keep a public snapshot from expiring.
@@ -117,14 +117,14 @@ pub fn check_not_read(cluster: &ClusterView<'_>, snapshot: (VolumeId, Layer), na
     if let Some(reader) = cluster.leader.readers.reader_of(snapshot, cluster.now) {
         return Err(Refusal::new(
             Code::SnapshotInUse,
-            format!("snapshot `{name}` is open in {reader}: close it there, or say --force"),
+            format!("snapshot `{name}` is open in {reader}: close it there, or use --force"),
         ));
     }
     if cluster.now.saturating_since(cluster.leader.observations.leader_since) < Duration::from_millis(FIRST_REPORTS_MS)
     {
         return Err(Refusal::new(
             Code::Busy,
-            "a new leader is just finding out who reads snapshots: try again",
+            "a newly elected leader is still checking which snapshots are open: try again",
         ));
     }
     Ok(())
@@ -138,7 +138,7 @@ pub fn check_not_open(cluster: &ClusterView<'_>, selector: &VolumeRef, when_unus
     let mut layers = volume.history.snapshots.keys().filter(|_| !they_stay);
     if let Some(reader) = layers.find_map(|layer| cluster.leader.readers.reader_of((id, *layer), cluster.now)) {
         let message = format!(
-            "a snapshot of `{}` is open in {reader}: close it there, or say --force",
+            "a snapshot of volume `{}` is open in {reader}: close it there, or use --force",
             volume.name
         );
         return Err(Refusal::new(Code::SnapshotInUse, message));

@@ -113,9 +113,9 @@ impl ClusterView<'_> {
         let missing = members
             .map(|id| format!("metadata server {id}"))
             .chain(nodes.map(|(_, node)| format!("node `{}`", node.name)))
-            .chain(files.map(|(name, _)| format!("the file of `{name}`")))
-            .chain(clients.map(|(_, name)| format!("a process of `{name}`")))
-            .chain(is_new.then(|| "processes that have not found the new leader".to_string()));
+            .chain(files.map(|(name, _)| format!("the credential file of `{name}`")))
+            .chain(clients.map(|(_, name)| format!("a process using credential `{name}`")))
+            .chain(is_new.then(|| "processes that have not yet connected to the new leader".to_string()));
         let mut missing = Vec::from_iter(missing.take(ROOT_MISSING_MAX));
         missing.sort();
         missing.dedup();

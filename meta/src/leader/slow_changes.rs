@@ -40,7 +40,7 @@ impl SlowChanges {
         let (first, last) = self.recent(now)?;
         let (count_min, span_ms) = SLOW_CHANGES_MIN;
         let message = format!(
-            "the last {} changes of the metadata took {} ms on average. Check the disks, the CPUs and the network of the \
+            "metadata commits are slow: the last {} took {} ms on average. Check the disks, CPUs and network of the \
              metadata servers",
             self.count,
             self.total_ms / self.count

@@ -67,7 +67,7 @@ impl Evidence {
         if id <= state.last_volume || self.registered.contains(&node) {
             return Ok(());
         }
-        let message = format!("node {node} has volume {id}, which the metadata lacks: register it again");
+        let message = format!("node {node} reports volume {id}, which is not in the metadata: the node must register again");
         Err(Refusal::new(Code::NodeNotFound, message))
     }
 
@@ -237,12 +237,12 @@ impl ClusterView<'_> {
         };
         let volume = volume.and_then(|id| self.state.volumes().get(&id));
         let about = volume
-            .map(|volume| format!(" about volume `{}`", volume.name))
+            .map(|volume| format!(" for volume `{}`", volume.name))
             .unwrap_or_default();
         let message = format!(
-            "device {device} knows more than the metadata{about}. If the metadata is an old copy, stop its servers, \
-             and run `cairn meta recover --from-dir` (or `cairn dev --recover`). If not, the device's node lies: \
-             revoke it"
+            "device {device} has newer state than the cluster metadata{about}. If the metadata servers run on an old \
+             copy of their data, stop them and run `cairn meta recover --from-dir` (or `cairn dev --recover`). \
+             Otherwise the device's node is reporting false data: revoke its credential"
         );
         Err(Refusal::new(Code::MetadataBehind, message))
     }

@@ -102,7 +102,7 @@ impl ClusterView<'_> {
         };
         let (fit, unfit): (Vec<_>, Vec<_>) = members(self).into_iter().filter(|it| it.id != id).partition(is_fit);
         match unfit.first().filter(|_| fit.len() * 2 <= self.state.members().len()) {
-            Some(other) => must_wait(format!("{} is down or behind", ProcessRef::Meta(other.id))),
+            Some(other) => must_wait(format!("{} is down or has not caught up with the leader", ProcessRef::Meta(other.id))),
             None => Ok(()),
         }
     }
@@ -117,7 +117,7 @@ impl ClusterView<'_> {
             if !self.knows_programs() {
                 return Err(Refusal::new(
                     Code::Busy,
-                    "the leader has not heard all processes yet: try again",
+                    "the leader has not received reports from all processes yet: try again",
                 ));
             }
             self.check_ready()?;

@@ -93,18 +93,18 @@ pub(crate) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Guest
     let progress = progress_percent.map_or(String::new(), |percent| format!(" ({percent} % done)"));
     let seconds = report.waited_ms / 1000;
     let what = match reason {
-        WaitReason::Attachment => "its attachment",
-        WaitReason::Replicas => "replicas: too few are within its reach",
-        WaitReason::Comparison => "the comparison of its replicas",
-        WaitReason::Space => "space: a device is full",
-        WaitReason::Metadata => "a change of its replicas in the metadata",
-        WaitReason::Key => "its encryption key",
-        WaitReason::Origin => "the snapshot that it reads from",
-        WaitReason::Devices | WaitReason::Unspecified => "answers of its devices",
+        WaitReason::Attachment => "the volume to be attached",
+        WaitReason::Replicas => "enough replicas to become reachable",
+        WaitReason::Comparison => "the volume's replicas to be compared",
+        WaitReason::Space => "free space on a full device",
+        WaitReason::Metadata => "the metadata servers to commit a change of the replica set",
+        WaitReason::Key => "the volume's encryption key",
+        WaitReason::Origin => "the snapshot that the volume reads from",
+        WaitReason::Devices | WaitReason::Unspecified => "the volume's devices to respond",
     };
     Some(GuestWait {
         volume_id: id.0,
-        message: format!("a guest of `{volume}` has waited {seconds} s for {what}{progress}"),
+        message: format!("guest I/O on volume `{volume}` has been blocked for {seconds} s, waiting for {what}{progress}"),
         volume,
         waited_ms: report.waited_ms,
         reason: reason.into(),

@@ -91,8 +91,8 @@ pub enum LogError {
     },
     /// Stored data is corrupt or missing.
     #[error(
-        "{what} is damaged: this metadata server can't go on with its directory; remove it from the cluster \
-                 and add a new one with another id, which gets everything from the others"
+        "{what} is corrupt: this metadata server can't use its data directory; remove it from the cluster and add a \
+         new server with a different id, which will copy the metadata from the other servers"
     )]
     Damaged {
         /// Description and location of the corrupt data.

@@ -28,7 +28,7 @@ pub fn store(cluster: &ClusterView<'_>, wanted: &str) -> Result<String, Refusal>
     let name = match (wanted, &names[..]) {
         ("", []) => "",
         ("", [only]) => only,
-        ("", _) => return Err(invalid(format!("say which store: {}", names.join(", ")))),
+        ("", _) => return Err(invalid(format!("specify a backup store, one of: {}", names.join(", ")))),
         _ => check_store_name(wanted).map(|()| wanted)?,
     };
     if cluster.leader.backups().movers.serves_store(name) {
@@ -37,13 +37,13 @@ pub fn store(cluster: &ClusterView<'_>, wanted: &str) -> Result<String, Refusal>
     if !cluster.knows_movers() {
         return Err(Refusal::new(
             Code::Busy,
-            "a new leader is just finding out which movers run: try again",
+            "a newly elected leader is still checking which backup movers are running: try again",
         ));
     }
     let message = match name {
-        "" => "no mover runs: start `cairn serve mover`".to_string(),
+        "" => "no backup mover is running: start one with `cairn serve mover`".to_string(),
         _ if names.is_empty() || names.contains(&name) => no_mover_message(name),
-        _ => format!("{}, or choose from {}", no_mover_message(name), names.join(", ")),
+        _ => format!("{}, or choose one of these stores: {}", no_mover_message(name), names.join(", ")),
     };
     Err(Refusal::new(Code::NoMover, message))
 }
@@ -61,7 +61,7 @@ pub fn build_query(
         as_of_unix_ms,
     } = request;
     if [&volume, &series, &after].iter().any(|it| it.len() > TEXT_BYTES_MAX) {
-        return Err(invalid(format!("a name has at most {TEXT_BYTES_MAX} bytes")));
+        return Err(invalid(format!("a name must be at most {TEXT_BYTES_MAX} bytes long")));
     }
     let store = store(cluster, &wanted)?;
     let backups = &cluster.state.backups;
@@ -140,10 +140,10 @@ fn to_job(cluster: &ClusterView<'_>, id: u64, job: &backups::Job, is_first: bool
         None => JobState::Queued,
     };
     let waits_for = (state == JobState::Queued).then(|| match is_first {
-        _ if !movers.serves_store(&order.store) => "a running mover that has the store",
-        false => "an earlier job of its series",
-        true if !is_ready(cluster, job) => "the devices to confirm its snapshot",
-        true => "a free mover",
+        _ if !movers.serves_store(&order.store) => "a running mover that is configured for the store",
+        false => "an earlier job of the same backup series",
+        true if !is_ready(cluster, job) => "the devices to confirm the backup's snapshot",
+        true => "an available mover",
     });
     Job {
         id,

@@ -78,19 +78,19 @@ fn summary(load: &VolumeLoad) -> String {
         .into_iter()
         .filter_map(|(name, io, stages)| Some((name, io.filter(|io| io.iops > 0)?, stages?)));
     let Some((name, io, stages)) = kinds.max_by_key(|(_, io, _)| io.iops.saturating_mul(io.mean_us)) else {
-        return "no reads or writes were reported in the last seconds".to_string();
+        return "no reads or writes were reported in the last few seconds".to_string();
     };
     let places = [
-        (stages.limit_us, "at the limit"),
+        (stages.limit_us, "throttled by the volume's I/O limit"),
         (stages.client_us, "in the export"),
         (stages.network_us, "in the network"),
-        (stages.queue_us, "in the queues of devices"),
-        (stages.device_us, "in devices"),
-        (stages.flush_us, "in flushes of devices"),
+        (stages.queue_us, "in device queues"),
+        (stages.device_us, "in device I/O"),
+        (stages.flush_us, "in device cache flushes"),
     ];
     let (time_us, place) = places.into_iter().max().unwrap_or_default();
     format!(
-        "{name} take {}, {} of it {place}",
+        "{name} take {} on average, of which {} is spent {place}",
         latency_text(io.mean_us),
         latency_text(time_us)
     )
@@ -129,7 +129,7 @@ fn to_cause(cluster: &ClusterView<'_>, access: &Access, load: &VolumeLoad, findi
         cure = CONTACT_OPERATOR.to_string();
     }
     let hidden = if finding.waited_percent == 0 {
-        " The volume hardly waits for it now."
+        " This currently adds almost no latency to the volume."
     } else {
         ""
     };
@@ -142,7 +142,7 @@ fn to_cause(cluster: &ClusterView<'_>, access: &Access, load: &VolumeLoad, findi
     }
 }
 
-const CONTACT_OPERATOR: &str = "Tell the cluster's operator";
+const CONTACT_OPERATOR: &str = "Contact the cluster operator";
 
 /// Names to use in the explanation of a slow volume. Names that the caller may not see are replaced with generic text.
 struct Names<'a> {
@@ -164,54 +164,55 @@ fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
         uuid,
         neighbour,
     } = names;
-    let more_cpu = "Lower the load on that host, or raise the CPU quota of the service".to_string();
+    let more_cpu = "Reduce the load on that host, or raise the CPU quota of the service".to_string();
     match cause {
         Cause::Limit => (
             Kind::Limit,
-            "the volume is at its limit".into(),
-            format!("See or raise it with `cairn volume limit {volume}`"),
+            "the volume is throttled by its I/O limit".into(),
+            format!("Show or raise the limit with `cairn volume limit {volume}`"),
         ),
         Cause::ExportStarved { percent } => (
             Kind::Export,
-            format!("its export ({export}) waits for a CPU {percent} % of the time"),
+            format!("the volume's export ({export}) is waiting for CPU {percent} % of the time"),
             more_cpu,
         ),
         Cause::ExportBusy { percent } => (
             Kind::Export,
-            format!("its thread in the export ({export}) is busy {percent} % of the time"),
-            "One thread serves a volume: give the export more `threads`, or use more volumes".into(),
+            format!("the export thread that serves the volume ({export}) is busy {percent} % of the time"),
+            "Each volume is served by one thread: raise `threads` for the export, or spread the load over more volumes".into(),
         ),
         Cause::NodeStarved { percent } => (
             Kind::Node,
-            format!("{node} waits for a CPU {percent} % of the time"),
+            format!("{node} is waiting for CPU {percent} % of the time"),
             more_cpu,
         ),
         Cause::Network { time_us } => (
             Kind::Network,
             format!(
-                "the way from its export ({export}) to {node} and back takes {}",
+                "the network round trip from the volume's export ({export}) to {node} takes {}",
                 latency_text(time_us)
             ),
-            "Check whether that link is full, or loses packets".into(),
+            "Check that link for saturation or packet loss".into(),
         ),
         Cause::Device(slowness) => (Kind::Device, slow_device(device, slowness), check_disk(uuid)),
         Cause::Neighbour { percent, .. } => {
             let who = neighbour.map_or("another volume".to_string(), |name| format!("`{name}`"));
-            let cure = neighbour.map(|name| format!("Limit it with `cairn volume limit {name} --iops N --mib N`"));
+            let cure = neighbour.map(|name| format!("Throttle that volume with `cairn volume limit {name} --iops N --mib N`"));
             (
                 Kind::Neighbour,
-                format!("{who} causes {percent} % of the work of {device}"),
+                format!("{who} causes {percent} % of the load on {device}"),
                 cure.unwrap_or(CONTACT_OPERATOR.into()),
             )
         }
         Cause::Rebuild { percent } => (
             Kind::Rebuild,
-            format!("rebuilds, moves or comparisons cause {percent} % of the work of {device}"),
-            "That ends by itself: `cairn status` shows when".into(),
+            format!("replica rebuilds, moves or comparisons cause {percent} % of the load on {device}"),
+            "No action is needed: `cairn status` shows the estimated time remaining".into(),
         ),
         Cause::Index { percent } => (
             Kind::Index,
-            format!("the index of {device} does not fit into memory, and {percent} % of the reads wait for it"),
+            format!("the block index of {device} does not fit in memory, so {percent} % of reads wait for it to be \
+                 loaded from disk"),
             "Raise `memory` in that node's configuration".into(),
         ),
     }
@@ -219,11 +220,11 @@ fn describe_cause(cause: Cause, names: &Names<'_>) -> (Kind, String, String) {
 
 pub(crate) fn slow_device(device: &str, slowness: Slowness) -> String {
     format!(
-        "{device} is slow: {} take {}, and {} {} under such a load",
+        "{device} is slow: {} take {}, whereas {} {} under a similar load",
         if slowness.is_write { "writes" } else { "reads" },
         latency_text(slowness.time_us),
         if slowness.is_own_past {
-            "used to take"
+            "they used to take"
         } else {
             "other devices take"
         },
@@ -232,5 +233,6 @@ pub(crate) fn slow_device(device: &str, slowness: Slowness) -> String {
 }
 
 pub(crate) fn check_disk(uuid: &str) -> String {
-    format!("Check the disk, and what else uses it. To give it up, run `cairn device drain {uuid}`")
+    format!("Check the disk, and whether other processes use it. To move all replicas off it, run `cairn device drain \
+         {uuid}`")
 }

@@ -112,7 +112,7 @@ impl<'a> ExportsByHost<'a> {
         let named = BTreeSet::from_iter(&request.exports).into_iter().map(|name| {
             state.exports.get(name).ok_or_else(|| {
                 let message =
-                    format!("there is no node or export `{name}`: see `cairn node list` and `cairn export list`");
+                    format!("node or export `{name}` not found: see `cairn node list` and `cairn export list`");
                 Refusal::new(cairn_api::Code::NodeNotFound, message)
             })
         });

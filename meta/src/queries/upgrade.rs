@@ -43,12 +43,12 @@ impl ClusterView<'_> {
         let mut servers = BTreeSet::from_iter(beside.map(|(id, _)| Server::Meta(*id)));
         if servers.len() > 1 {
             return Err(invalid(format!(
-                "`{name}` has several metadata servers: name one process, as `meta/ID` or `node/NAME`"
+                "host `{name}` runs several metadata servers: specify one process, as `meta/ID` or `node/NAME`"
             )));
         }
         servers.extend(nodes.into_iter().map(Server::Node));
         if name.is_empty() || (servers.is_empty() && self.servers().all(|it| it.host != name)) {
-            let message = format!("no process runs on `{name}`: `cairn upgrade` lists the processes and their hosts");
+            let message = format!("no Cairn process is running on `{name}`: `cairn upgrade` lists the processes and their hosts");
             return Err(Refusal::new(Code::NodeNotFound, message));
         }
         Ok(servers)

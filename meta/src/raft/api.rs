@@ -155,10 +155,10 @@ impl RequestOutcome {
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum StepError {
     /// The message cannot be decoded.
-    #[error("a Raft message can't be read: {0}")]
+    #[error("malformed Raft message: {0}")]
     Damaged(DecodeError),
     /// The message is addressed to another member, or has an invalid sender id.
-    #[error("a Raft message from {from} to {to} came here: are two addresses mixed up?")]
+    #[error("received a Raft message from server {from} that is addressed to server {to}: check the configured addresses")]
     Misdirected {
         /// Sender id stated in the message.
         from: u64,
@@ -166,19 +166,19 @@ pub enum StepError {
         to: u64,
     },
     /// The message claims something that no correct member could claim. Holds a description of the contradiction.
-    #[error("a Raft message was refused: {0}; the member that sent it may have lost part of its log")]
+    #[error("rejected a Raft message: {0}; the sending server may have lost part of its log")]
     Contradiction(&'static str),
     /// The message offers a snapshot that this member needs, but does not contain the state. Fetch the snapshot and
     /// call [`step_snapshot`](super::MetaNode::step_snapshot).
-    #[error("a snapshot from the leader has come without its state")]
+    #[error("received a Raft snapshot from the leader without its state data")]
     WithoutState,
     /// The snapshot in the message cannot be decoded.
-    #[error("a snapshot from the leader can't be used: {0}")]
+    #[error("invalid Raft snapshot from the leader: {0}")]
     Snapshot(StateError),
     /// This member has lost log entries: the leader believes that it has entries beyond the end of its log.
     #[error(
-        "the leader knows of entries up to {expected} here, and the log ends at {last}: entries were lost; \
-                 remove this member, and add a new one with another id"
+        "Raft log entries were lost: the leader expects this server to have entries up to {expected}, but its log \
+         ends at {last}; remove this metadata server and add a new one with a different id"
     )]
     LostEntries {
         /// Index up to which the leader believes that this member has entries.
@@ -196,13 +196,13 @@ pub enum NodeError {
     Log(#[from] LogError),
 
     /// This program version cannot decode the committed command at the given log index.
-    #[error("entry {0} of the log can't be applied: {1}")]
+    #[error("can't apply Raft log entry {0}: {1}")]
     Command(u64, CommandError),
     /// This program version does not support the cluster's feature level: it is too old or too new.
     #[error("{0}")]
     Level(#[from] LevelError),
     /// The Raft library returned a fatal error.
-    #[error("Raft can't go on: {0}")]
+    #[error("fatal Raft error: {0}")]
     Raft(#[from] raft::Error),
 }
 

@@ -39,7 +39,7 @@ impl LocalRaftState {
         // Only a forwarded read request has term 0. Raft treats other messages with term 0 as local, and validates them
         // less.
         if (message.term == 0) != (message.get_msg_type() == MessageType::MsgReadIndex) {
-            return Some("it is of a wrong term");
+            return Some("its term is invalid");
         }
         if message.term < self.term && message.term != 0 {
             // Raft ignores the contents of a message from an older term.
@@ -50,10 +50,10 @@ impl LocalRaftState {
             MessageType::MsgSnapshot => self.snapshot_contradiction(message),
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
                 (self.is_leader && message.term == self.term && message.index.max(message.reject_hint) > self.last)
-                    .then_some("it acknowledges entries that nobody has sent")
+                    .then_some("it acknowledges entries that were never sent")
             }
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-                (message.entries.len() != 1).then_some("it is a read without its number")
+                (message.entries.len() != 1).then_some("it is a read-index message without a request number")
             }
             _ => None,
         }
@@ -63,15 +63,15 @@ impl LocalRaftState {
         let terms = || message.entries.iter().map(|entry| entry.term);
         let first = message.entries.first().map(|entry| entry.index);
         if first.is_some_and(|first| Some(first) != message.index.checked_add(1)) {
-            return Some("its entries do not begin where it says");
+            return Some("its entries do not start at the stated index");
         }
         if !std::iter::once(message.log_term).chain(terms()).is_sorted() || terms().any(|term| term > message.term) {
-            return Some("its entries are of terms that can't follow each other");
+            return Some("the terms of its entries are out of order");
         }
         // Raft responds to an append that starts before the commit index without inspecting it.
         let begins_later = message.index >= self.committed.0;
         (begins_later && self.contradicts_committed(message.index, message.log_term))
-            .then_some("it contradicts what is committed")
+            .then_some("it conflicts with committed entries")
     }
 
     fn snapshot_contradiction(&self, message: &Message) -> Option<&'static str> {
@@ -79,11 +79,11 @@ impl LocalRaftState {
         let mut voters = metadata.get_conf_state().voters.clone();
         voters.sort_unstable();
         if metadata.index == 0 || voters.is_empty() || voters.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Some("its snapshot is of no group");
+            return Some("its snapshot has an invalid index or member list");
         }
         let begins_later = metadata.index >= self.committed.0;
         (metadata.term > message.term || begins_later && self.contradicts_committed(metadata.index, metadata.term))
-            .then_some("its snapshot contradicts what is committed")
+            .then_some("its snapshot conflicts with committed entries")
     }
 
     /// Returns whether it is impossible for the entry at `index`, which is at or after the commit index, to have the

@@ -71,7 +71,7 @@ pub fn decode_entry(reader: &mut Reader<'_>) -> Result<Entry, DecodeError> {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err(DecodeError::Invalid("kind of entry")),
+        _ => return Err(DecodeError::Invalid("entry type")),
     });
     entry.term = reader.u64()?;
     entry.index = reader.u64()?;
@@ -183,11 +183,11 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
     }
     let mut reader = Reader::new(bytes);
     if reader.u8()? != MESSAGE_FORMAT {
-        return Err(DecodeError::Invalid("format of message"));
+        return Err(DecodeError::Invalid("message format"));
     }
     let number = reader.u8()?;
     let kind = KINDS.iter().find(|(kind, _)| *kind == number);
-    let (_, kind) = kind.ok_or(DecodeError::Invalid("kind of message"))?;
+    let (_, kind) = kind.ok_or(DecodeError::Invalid("message type"))?;
     let mut message = Message::default();
     message.set_msg_type(*kind);
     message.to = reader.u64()?;
@@ -210,10 +210,10 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
         .windows(2)
         .all(|pair| pair[0].index.checked_add(1) == Some(pair[1].index));
     if !in_order {
-        return Err(DecodeError::Invalid("order of entries"));
+        return Err(DecodeError::Invalid("entry order"));
     }
     message.set_entries(entries.into());
-    if reader.bool("presence of a snapshot")? {
+    if reader.bool("snapshot flag")? {
         message.set_snapshot(decode_snapshot(&mut reader)?);
     }
     reader.finish()?;

@@ -266,13 +266,14 @@ impl<L: LogStore> MetaNode<L> {
             self.transfer_leadership();
             return Err(RequestOutcome::Refused(Refusal::new(
                 Code::MemberChangePending,
-                "this metadata server leads, and another one is to lead before it is removed: try again in a moment",
+                "this metadata server is the leader and must transfer leadership before it is removed: try again in \
+                 a moment",
             )));
         }
         let bytes = logged.encode().map_err(|error| {
             RequestOutcome::Refused(Refusal::new(
                 Code::InvalidArgument,
-                format!("this can't be written to the log: {error}"),
+                format!("can't write the change to the Raft log: {error}"),
             ))
         })?;
         let mut context = Vec::new();
@@ -323,7 +324,7 @@ impl<L: LogStore> MetaNode<L> {
         if self.raw.raft.has_pending_conf() {
             return Err(refused(Refusal::new(
                 Code::MemberChangePending,
-                "another change of the metadata servers is not finished yet: try again in a moment",
+                "another membership change of the metadata servers is in progress: try again in a moment",
             )));
         }
         let mut change = ConfChange::default();
@@ -362,7 +363,7 @@ impl<L: LogStore> MetaNode<L> {
         if !self.raw.raft.commit_to_current_term() {
             return Err(Refusal::new(
                 Code::NotReady,
-                "a new leader is just taking over: try again",
+                "a newly elected leader is still taking over: try again",
             ));
         }
         Ok(())
@@ -655,7 +656,7 @@ impl<L: LogStore> MetaNode<L> {
         let ticks = self.ticks;
         let refusal = Refusal::new(
             Code::Timeout,
-            "a majority of the metadata servers did not answer in time: are enough of them running?",
+            "timed out waiting for a majority of the metadata servers: check that enough of them are running",
         );
         let late: Vec<Ticket> = self
             .proposals
@@ -736,7 +737,7 @@ impl<L: LogStore> MetaNode<L> {
     fn fail_all_requests(&mut self, refusal: &Refusal) {
         let lost = Refusal::new(
             Code::Timeout,
-            "the leader changed while this was being done: look what came of it",
+            "the leader changed during the request, so its outcome is unknown: check whether the change was applied",
         );
         for (ticket, _) in std::mem::take(&mut self.proposals) {
             self.actions
@@ -753,7 +754,7 @@ impl<L: LogStore> MetaNode<L> {
 }
 
 fn not_leader() -> Refusal {
-    Refusal::new(Code::NotLeader, "this metadata server does not lead: ask the leader")
+    Refusal::new(Code::NotLeader, "this metadata server is not the leader: send the request to the leader")
 }
 
 /// Returns a logger that forwards the Raft library's output to `tracing`. Info messages are noise to an operator, so

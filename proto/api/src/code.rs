@@ -6,14 +6,14 @@ pub const CODE_KEY: &str = "cairn-code";
 pub const LEADER_KEY: &str = "cairn-leader";
 /// Metadata key that is present if the caller's key is revoked, and not just unknown.
 pub const REVOKED_KEY: &str = "cairn-revoked";
-/// Metadata key of an incarnation card: the highest that a caller knows, or the one that supersedes a server.
+/// Metadata key of an incarnation card: the highest known to a caller, or the one that supersedes a server.
 pub const INCARNATION_KEY: &str = "cairn-incarnation-bin";
-/// Metadata key by which a caller asks only whether a change would be made. If so, the answer is [`Code::Checked`].
+/// Metadata key that requests a dry run. If the change would succeed, the response is [`Code::Checked`].
 pub const CHECK_KEY: &str = "cairn-check";
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {
-        /// What went wrong, for programs. The texts are stable.
+        /// A machine-readable error code. The string forms are stable.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[non_exhaustive]
         pub enum Code {
@@ -21,17 +21,17 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// The text that travels.
+            /// The string form that is sent on the wire.
             pub fn as_str(self) -> &'static str {
                 match self { $(Code::$name => $text,)* }
             }
 
-            /// `None` for a code of a later version.
+            /// Parses the string form. Returns `None` for a code of a later version.
             pub fn from_text(text: &str) -> Option<Code> {
                 match text { $($text => Some(Code::$name),)* _ => None }
             }
 
-            /// The gRPC status code that goes with it.
+            /// The corresponding gRPC status code.
             pub fn grpc(self) -> tonic::Code {
                 match self { $(Code::$name => tonic::Code::$grpc,)* }
             }
@@ -43,161 +43,161 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The change would be made. Nothing was changed, because the caller only asked for a check.
+    /// The request would succeed. Nothing was changed, because the caller requested a dry run.
     Checked = "checked" / Aborted,
-    /// A field has a value that is not allowed.
+    /// A field of the request has an invalid value.
     InvalidArgument = "invalid-argument" / InvalidArgument,
-    /// A volume's name has other characters than allowed, or too many.
+    /// The volume name contains invalid characters, or is too long.
     InvalidName = "invalid-name" / InvalidArgument,
-    /// A size is zero, no multiple of 512, too large, or smaller than now.
+    /// The size is zero, not a multiple of 512, too large, or smaller than the current size.
     InvalidSize = "invalid-size" / InvalidArgument,
-    /// Another volume or principal has the name.
+    /// The name is already used by another volume or principal.
     NameTaken = "name-taken" / AlreadyExists,
-    /// There is no such volume.
+    /// The volume does not exist.
     VolumeNotFound = "volume-not-found" / NotFound,
     /// The volume is attached by a client.
     VolumeAttached = "volume-attached" / FailedPrecondition,
-    /// Another guest has taken the volume.
+    /// Another guest has taken over the volume.
     LostDisk = "lost-disk" / FailedPrecondition,
     /// There are too few devices in distinct failure domains.
     NotEnoughDevices = "not-enough-devices" / FailedPrecondition,
-    /// A bound of the cluster is reached.
+    /// A limit of the cluster has been reached.
     TooMany = "too-many" / ResourceExhausted,
-    /// A newer grant exists.
+    /// The volume has been attached again since, under a newer generation.
     StaleGeneration = "stale-generation" / FailedPrecondition,
-    /// The group has another configuration by now.
+    /// The group's replica set has changed since the caller read it.
     StaleEpoch = "stale-epoch" / FailedPrecondition,
-    /// A newer layer number was given out.
+    /// A newer layer number, which identifies a snapshot or rollback, has already been assigned.
     StaleNumber = "stale-number" / FailedPrecondition,
-    /// The volume has another table by now.
+    /// The volume's table of snapshots has changed since the caller read it.
     StaleTable = "stale-table" / FailedPrecondition,
-    /// There is no such snapshot.
+    /// The snapshot does not exist.
     SnapshotNotFound = "snapshot-not-found" / NotFound,
-    /// Somebody reads the snapshot.
+    /// A client has the snapshot open.
     SnapshotInUse = "snapshot-in-use" / FailedPrecondition,
-    /// A clone needs the snapshot.
+    /// A clone depends on the snapshot.
     HasClones = "has-clones" / FailedPrecondition,
-    /// The clone would have too many origins.
+    /// The chain of origins (clones of clones) would be too long.
     TooDeep = "too-deep" / FailedPrecondition,
-    /// A lock keeps the snapshot, its volume and its key.
+    /// The snapshot is locked, which protects it, its volume and its key from deletion.
     SnapshotLocked = "snapshot-locked" / FailedPrecondition,
-    /// The snapshot can't be public, because its volume is a clone of a private one.
+    /// The snapshot can't be made public, because its volume is a clone of a private snapshot.
     PrivateOrigin = "private-origin" / FailedPrecondition,
-    /// There is no such backup.
+    /// The backup does not exist.
     BackupNotFound = "backup-not-found" / NotFound,
-    /// An object of a backup is missing or changed.
+    /// An object of the backup is missing or was modified.
     BackupDamaged = "backup-damaged" / DataLoss,
-    /// There is no store at its URL, or another one.
+    /// There is no backup store at the configured URL, or the URL points to a different store.
     StoreMissing = "store-missing" / FailedPrecondition,
-    /// The store lacks a run that was confirmed.
+    /// The backup store is missing a backup run that was already confirmed.
     StoreBehind = "store-behind" / FailedPrecondition,
-    /// A later version has written the store.
+    /// The backup store was written by a newer version of Cairn.
     StoreFormat = "store-format" / FailedPrecondition,
-    /// The store or the series does not allow it.
+    /// The backup store or series does not allow the operation.
     StoreRefused = "store-refused" / FailedPrecondition,
-    /// The store's server refuses the mover's secret or clock.
+    /// The backup store's server rejects the mover's credentials or its clock time.
     StoreDenied = "store-denied" / FailedPrecondition,
-    /// The store's server does not answer.
+    /// The backup store's server is not responding.
     StoreUnreachable = "store-unreachable" / FailedPrecondition,
-    /// Another volume owns the series now.
+    /// Another volume has taken over the backup series.
     SeriesTakenOver = "series-taken-over" / FailedPrecondition,
-    /// No running mover has the store.
+    /// No running mover is configured for the backup store.
     NoMover = "no-mover" / FailedPrecondition,
-    /// There is no such job, or it is not this mover's.
+    /// The job does not exist, or is not assigned to this mover.
     JobNotFound = "job-not-found" / NotFound,
-    /// A mover has failed for a reason that has no code of its own.
+    /// The job failed on a mover, for a reason that has no more specific code.
     JobFailed = "job-failed" / Aborted,
     /// The job was cancelled.
     Cancelled = "cancelled" / Aborted,
-    /// There is no such tenant.
+    /// The tenant does not exist.
     TenantNotFound = "tenant-not-found" / NotFound,
-    /// The tenant has a volume or a credential.
+    /// The tenant still has volumes or credentials.
     TenantInUse = "tenant-in-use" / FailedPrecondition,
-    /// The tenant would have more than its quota.
+    /// The request would exceed a quota of the tenant.
     QuotaExceeded = "quota-exceeded" / ResourceExhausted,
-    /// There is no such profile.
+    /// The profile does not exist.
     ProfileNotFound = "profile-not-found" / NotFound,
-    /// A device can't keep the floor beside those that it has.
+    /// A device can't guarantee the IOPS floor in addition to its existing reservations.
     FloorTooHigh = "floor-too-high" / ResourceExhausted,
-    /// A volume has the profile.
+    /// A volume still uses the profile.
     ProfileInUse = "profile-in-use" / FailedPrecondition,
-    /// More would be promised to volumes than the overcommit allows.
+    /// The provisioned space would exceed the overcommit limit.
     Overcommitted = "overcommitted" / ResourceExhausted,
-    /// A device of the volume is nearly full, or too few devices have room for it.
+    /// A device of the volume is nearly full, or too few devices have free space for the volume.
     NoSpace = "no-space" / ResourceExhausted,
-    /// The clients of the volumes did not take the snapshot in time.
+    /// The volumes' clients did not respond in time to take all snapshots at the same instant.
     NotAtOneInstant = "not-at-one-instant" / Aborted,
-    /// A group of the volume waits for its replicas.
+    /// A group of the volume is waiting for its replicas to become available.
     GroupWaits = "group-waits" / FailedPrecondition,
-    /// The bookmark is on another line, so a full backup is due. The client finds that.
+    /// The bookmark is on another branch of the volume's history, so a full backup is required. Raised by the client.
     MarkUnusable = "bookmark-unusable" / FailedPrecondition,
-    /// The volume has another key or wrapping by now.
+    /// The volume's key or its wrapping has changed since the caller read it.
     StaleKey = "stale-key" / FailedPrecondition,
-    /// The client lacks the KEK of an encrypted volume, or has a wrong one. Metadata servers never say this.
+    /// The client's key-encryption key (KEK) for the volume is missing or wrong. Never returned by metadata servers.
     KeyUnavailable = "key-unavailable" / FailedPrecondition,
-    /// The proposed configuration breaks a rule of replication.
+    /// The proposed replica set of a group violates a replication rule.
     InvalidConfiguration = "invalid-configuration" / InvalidArgument,
-    /// All generations of the volume are used up.
+    /// The volume has reached the maximum attachment generation.
     GenerationsExhausted = "generations-exhausted" / ResourceExhausted,
-    /// A group or device that the call names is not known.
+    /// A group or device in the request does not exist.
     DeviceNotFound = "device-not-found" / NotFound,
     /// The device is served by another node that is up.
     DeviceElsewhere = "device-elsewhere" / FailedPrecondition,
-    /// A later format of the device is registered, or it was taken out.
+    /// The device was reformatted and registered again, or it was removed from the cluster.
     DeviceSuperseded = "device-superseded" / FailedPrecondition,
     /// The device belongs to another cluster.
     ForeignDevice = "foreign-device" / FailedPrecondition,
-    /// A group still names the device, or a device of the node.
+    /// The device, or a device of the node, still holds replicas.
     HoldsReplicas = "holds-replicas" / FailedPrecondition,
-    /// A volume would stop without the node.
+    /// A volume would become unavailable without the node.
     WouldStop = "would-stop" / FailedPrecondition,
-    /// The node is not registered: register again.
+    /// The node is not registered. It must register again.
     NodeNotFound = "node-not-found" / NotFound,
-    /// Another run of the same node has registered since.
+    /// Another process has since registered as the same node.
     NodeSuperseded = "node-superseded" / FailedPrecondition,
-    /// There is no export of this name.
+    /// The export does not exist.
     ExportNotFound = "export-not-found" / NotFound,
-    /// The export still reports.
+    /// The export is still up.
     ExportUp = "export-up" / FailedPrecondition,
-    /// The member does not lead; the metadata names who does, if known.
+    /// This metadata server is not the leader. The gRPC metadata contains the leader's address, if known.
     NotLeader = "not-leader" / Unavailable,
-    /// Too many proposals are in flight: try again.
+    /// Too many requests are in progress. Try again.
     Busy = "busy" / Unavailable,
-    /// No answer in time. A change may have been made or not.
+    /// The request timed out. The change may or may not have been applied.
     Timeout = "timeout" / DeadlineExceeded,
-    /// The cluster has not been initialised yet: try again.
+    /// The cluster has not been initialised yet. Try again.
     NotReady = "not-ready" / Unavailable,
-    /// The metadata is being recovered, or the volume is not served again yet. The volume may well exist.
+    /// The metadata is being recovered, or the volume is not back online yet. The volume may still exist.
     Recovering = "recovering" / Unavailable,
-    /// The metadata is older than what the devices hold.
+    /// The metadata is older than the state stored on the devices.
     MetadataBehind = "metadata-behind" / FailedPrecondition,
-    /// No recovery is under way.
+    /// No metadata recovery is in progress.
     NotRecovering = "not-recovering" / FailedPrecondition,
     /// The cluster was recovered without this metadata server.
     Superseded = "superseded" / Unavailable,
-    /// The member id was used before, or is not allowed.
+    /// The metadata server id was used before, or is invalid.
     InvalidMember = "invalid-member" / InvalidArgument,
-    /// Without the member too few of the others would answer.
+    /// Removing the metadata server would leave too few running servers for a quorum.
     MemberNeeded = "member-needed" / FailedPrecondition,
-    /// Another change of members is not finished yet: try again.
+    /// Another membership change of the metadata servers is in progress. Try again.
     MemberChangePending = "member-change-pending" / Unavailable,
-    /// The leader does not reach the new member at its address.
+    /// The leader can't reach the new metadata server at its address.
     MemberUnreachable = "member-unreachable" / FailedPrecondition,
-    /// The caller's roles do not allow the call.
+    /// The caller's roles do not permit the request.
     Denied = "denied" / PermissionDenied,
-    /// The server is no metadata server of this cluster. The client finds that, and sends nothing.
+    /// The server is not a metadata server of this cluster. Raised by the client, which sends no request.
     Impostor = "impostor" / Unauthenticated,
-    /// There is no such principal.
+    /// The principal does not exist.
     PrincipalNotFound = "principal-not-found" / NotFound,
-    /// A host has not used its new key yet.
+    /// A host has not used its new key yet, so the key rotation can't be finished.
     KeyNotUsed = "key-not-used" / FailedPrecondition,
     /// The caller has no credential, or one that is unknown, revoked or expired.
     Unauthenticated = "unauthenticated" / Unauthenticated,
     /// The caller belongs to another cluster.
     ForeignCluster = "foreign-cluster" / FailedPrecondition,
-    /// The process or the cluster is too old for this.
+    /// The feature level of the process or the cluster is too low for the request.
     FeatureLevel = "feature-level" / FailedPrecondition,
-    /// The member has stopped because its own log or state can't be used.
+    /// The metadata server has stopped because its Raft log or state is unusable.
     Internal = "internal" / Internal,
     /// No metadata server could be reached.
     Unreachable = "unreachable" / Unavailable,

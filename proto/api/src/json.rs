@@ -31,7 +31,7 @@ pub struct Json<'a, M>(pub &'a M);
 impl<M: prost::Name> Serialize for Json<'_, M> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let descriptor = descriptors().get_message_by_name(&M::full_name());
-        let descriptor = descriptor.ok_or_else(|| S::Error::custom("not a message of Cairn's API"))?;
+        let descriptor = descriptor.ok_or_else(|| S::Error::custom("not a Cairn API message"))?;
         let message = DynamicMessage::decode(descriptor, &self.0.encode_to_vec()[..]).map_err(S::Error::custom)?;
         object(&message, serializer)
     }
@@ -75,7 +75,7 @@ impl Serialize for Field<'_> {
                 BTreeMap::from_iter(entries).serialize(serializer)
             }
             other => Err(S::Error::custom(format!(
-                "{} has a type without JSON: {other:?}",
+                "field {} has a type that can't be converted to JSON: {other:?}",
                 field.full_name()
             ))),
         }

@@ -81,7 +81,7 @@ pub async fn serve_routes<P: Policy>(listener: TcpListener, policy: P, routes: R
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the HTTP port can't accept a connection");
+                    tracing::warn!(%error, "can't accept an HTTP connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
@@ -187,7 +187,7 @@ impl Bearer {
         let now = Instant::now();
         if now >= *next_log {
             *next_log = now + REFUSAL_LOG_PERIOD;
-            tracing::warn!(%from, "an HTTP request is refused: {}", refusal.message().trim_end());
+            tracing::warn!(%from, "HTTP request rejected: {}", refusal.message().trim_end());
         }
         refusal.into_response()
     }

@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
     /// Listening on the address failed.
-    #[error("can't serve metrics on {0} ({1}): choose another address for them, or end what uses it")]
+    #[error("can't serve metrics on {0} ({1}): choose another metrics address, or stop the process that uses this one")]
     Listen(SocketAddr, #[source] std::io::Error),
     /// Another recorder of metrics is installed in this process.
     #[error("can't record metrics in this process: {0}")]
@@ -72,7 +72,7 @@ pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<Metric
             (Some(listener), local_addr)
         }
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            tracing::warn!("{}; the process goes on, and tries the port again", failed(error));
+            tracing::warn!("{}; the process keeps running and will retry the port", failed(error));
             (None, listen)
         }
         Err(error) => return Err(failed(error)),
@@ -110,7 +110,7 @@ fn routes(registry: Registry) -> Router {
     let metrics = get(move || std::future::ready((format.clone(), registry.to_string())));
     Router::new()
         .route("/metrics", metrics)
-        .fallback(async || (StatusCode::NOT_FOUND, "ask for /metrics\n"))
+        .fallback(async || (StatusCode::NOT_FOUND, "not found: metrics are at /metrics\n"))
 }
 
 async fn bind_when_free(address: SocketAddr) -> TcpListener {

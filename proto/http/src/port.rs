@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 
 use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
-const MAKE_TOKEN: &str = "make one with `(umask 077; head -c 24 /dev/urandom | base64 > FILE)`";
+const MAKE_TOKEN: &str = "create a token with `(umask 077; head -c 24 /dev/urandom | base64 > FILE)`";
 
 /// Listening address and bearer token of an HTTP port. A non-loopback address always requires TLS and a token. Clones
 /// share the token.
@@ -51,7 +51,8 @@ impl TokenHash {
         }
         Err(SecretError::Refused {
             what: format!(
-                "{} has no token of {TOKEN_CHARS_MIN} to {TOKEN_CHARS_MAX} ASCII characters without spaces",
+                "{} does not contain a valid token: expected {TOKEN_CHARS_MIN} to {TOKEN_CHARS_MAX} ASCII characters \
+                 without spaces",
                 path.display()
             ),
             hint: MAKE_TOKEN.to_string(),
@@ -76,11 +77,11 @@ pub(super) enum Refusal {
 impl Refusal {
     pub(super) fn message(self) -> &'static str {
         match self {
-            Refusal::NoTls => "this port speaks TLS: use https://; `cairn access ca` prints the CA\n",
+            Refusal::NoTls => "this port requires TLS: use https://; `cairn access ca` prints the CA certificate\n",
             Refusal::WrongToken => {
-                "this port wants the token of `http_token_file`: send `Authorization: Bearer TOKEN`\n"
+                "this port requires the token from `http_token_file`: send `Authorization: Bearer TOKEN`\n"
             }
-            Refusal::ForeignHost => "this port has no other name: ask for localhost or a loopback address\n",
+            Refusal::ForeignHost => "Host header not allowed on this port: use localhost or a loopback address\n",
         }
     }
 }
@@ -112,8 +113,12 @@ impl HttpPort {
         };
         if port.has_tls() && token.is_none() {
             return Err(SecretError::Refused {
-                what: format!("metrics on {address} need a token, because other hosts reach that address"),
-                hint: format!("{MAKE_TOKEN}, and name it with --http-token-file, or `http_token_file` under [process]"),
+                what: format!(
+                    "serving metrics on {address} requires a token, because other hosts can reach that address"
+                ),
+                hint: format!(
+                    "{MAKE_TOKEN}, and pass the file with --http-token-file, or set `http_token_file` under [process]"
+                ),
             });
         }
         Ok(port)

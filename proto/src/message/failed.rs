@@ -117,7 +117,7 @@ impl Failed {
 
     /// Creates a `Fenced` response, which reports that the newer generation `seen` has taken over the volume.
     pub fn fenced(seen: Generation) -> Failed {
-        let message = format!("generation {seen} has taken the volume over");
+        let message = format!("a newer attachment (generation {seen}) has taken over the volume");
         Failed {
             kind: FailureKind::Fenced,
             seen,

@@ -67,20 +67,20 @@ impl Fetch {
     /// The response can't be used; the text says why.
     pub fn copy(&self, response: ReadResponse) -> Result<Copy, &'static str> {
         if response.blocks.len() != self.range.count() as usize {
-            return Err("it answered with another number of blocks");
+            return Err("the source device returned the wrong number of blocks");
         }
         if response.commit < self.commit {
-            return Err("it has forgotten something that it had acknowledged");
+            return Err("the source device has lost writes that it had acknowledged");
         }
         if !self.expected.is_empty() && self.expected != response.blocks {
-            return Err("it has other blocks there than the client has read");
+            return Err("the blocks on the source device differ from those that the client read");
         }
         if self.expected.is_empty() && response.blocks.iter().any(|block| block.content == Content::Damaged) {
-            return Err("it has damaged blocks there");
+            return Err("the source device has damaged blocks in the requested range");
         }
         let newer = |version: crate::ids::Version| version.generation() > self.holder.generation;
         if response.blocks.iter().any(|block| newer(block.version)) {
-            return Err("it holds blocks of a newer attachment");
+            return Err("the source device has blocks written by a newer attachment of the volume");
         }
         Ok(Copy {
             holder: self.holder,

@@ -534,68 +534,74 @@ pub enum Notice {
 impl fmt::Display for Notice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Notice::Attached(generation) => write!(f, "attached with generation {generation}"),
-            Notice::Fenced { seen } => write!(f, "generation {seen} has taken the volume over"),
+            Notice::Attached(generation) => write!(f, "volume attached (generation {generation})"),
+            Notice::Fenced { seen } => write!(f, "a newer attachment (generation {seen}) has taken over the volume"),
             Notice::Phase {
                 group,
                 phase,
                 waits_for,
             } => {
-                write!(f, "group {group} is {phase:?}")?;
+                write!(f, "group {group} is in state {phase:?}")?;
                 if !waits_for.is_empty() {
-                    f.write_str(", waits for")?;
+                    f.write_str(", waiting for devices")?;
                     for device in waits_for {
                         write!(f, " {device}")?;
                     }
                 }
                 Ok(())
             }
-            Notice::Behind { group, device } => write!(f, "group {group}: {device} has fallen behind"),
+            Notice::Behind { group, device } => write!(
+                f,
+                "group {group}: the replica on device {device} is lagging behind on writes"
+            ),
             Notice::Skipped { group, device } => write!(
                 f,
-                "group {group}: {device} has not answered while the others have: comparing the others without it"
+                "group {group}: device {device} is not responding; resynchronizing the other replicas without it"
             ),
             Notice::WritesBack { group } => write!(
                 f,
-                "group {group}: reads write their blocks again until all replicas are compared; the next increment of a \
-                 backup has these blocks"
+                "group {group}: until all replicas are checked for consistency, blocks that are read are also \
+                 written back; the next incremental backup will include these blocks"
             ),
-            Notice::CaughtUp { group, device } => write!(f, "group {group}: {device} holds everything again"),
+            Notice::CaughtUp { group, device } => {
+                write!(f, "group {group}: the replica on device {device} has caught up")
+            }
             Notice::LostCommits {
                 device,
                 expected,
                 found,
             } => write!(
                 f,
-                "{device} acknowledged up to commit {expected} and came back with {found}: it has forgotten something, \
-                 and is compared before it is used"
+                "device {device} has lost acknowledged writes: it had acknowledged commit {expected}, but \
+                 reconnected at commit {found}; its replicas are resynchronized before use"
             ),
             Notice::Damage { group, device, range } => {
                 write!(
                     f,
-                    "group {group}: {range} is damaged on {device}; it is repaired as soon as another replica can be read"
+                    "group {group}: blocks {range} are damaged on device {device}; they will be repaired as soon as \
+                     another replica is readable"
                 )
             }
             Notice::Repaired { group, device, blocks } => write!(
                 f,
-                "group {group}: {blocks} damaged blocks of {device} were written anew from another replica"
+                "group {group}: repaired {blocks} damaged blocks on device {device} from another replica"
             ),
             Notice::NotFetched { device, from, message } => write!(
                 f,
-                "{device} can't read from {from} ({message}): copies between them go through this client for a while; check \
-                 the network between their nodes"
+                "device {device} can't read from device {from} ({message}): data between them is temporarily copied \
+                 through this client; check the network between their nodes"
             ),
-            Notice::Refused { device, message } => write!(f, "{device} refused a request: {message}"),
+            Notice::Refused { device, message } => write!(f, "device {device} rejected a request: {message}"),
             Notice::Configured {
                 group,
                 epoch,
                 in_sync,
                 joining,
             } => {
-                write!(f, "group {group} has configuration {epoch}, in sync:")?;
+                write!(f, "group {group} is at epoch {epoch}; replicas in sync:")?;
                 in_sync.iter().try_for_each(|device| write!(f, " {device}"))?;
                 if !joining.is_empty() {
-                    f.write_str(", joining:")?;
+                    f.write_str(", being rebuilt:")?;
                     joining.iter().try_for_each(|device| write!(f, " {device}"))?;
                 }
                 Ok(())
@@ -603,15 +609,16 @@ impl fmt::Display for Notice {
             Notice::ChangeRefused { group, message } => {
                 write!(
                     f,
-                    "group {group}: the metadata servers refused a change of its members: {message}"
+                    "group {group}: the metadata servers rejected a change to the replica set: {message}"
                 )
             }
             Notice::OriginUnreadable(range) => write!(
                 f,
-                "flattening waits, because the origin can't be read at {range}: see `cairn status`"
+                "flattening the clone is stalled, because its origin snapshot can't be read at blocks {range}: see \
+                 `cairn status`"
             ),
             Notice::Full { group, device } => {
-                write!(f, "group {group}: {device} is full: add devices or discard data")
+                write!(f, "group {group}: device {device} is full: add devices or discard data")
             }
         }
     }

@@ -153,17 +153,17 @@ impl GroupConfig {
     /// Validates the configuration. Returns the reason why a group can't be served with it, or `None` if it is valid.
     pub fn validation_error(&self) -> Option<&'static str> {
         if self.in_sync.is_empty() {
-            return Some("its in-sync set is empty");
+            return Some("a group has no in-sync replica");
         }
         if self.in_sync.len() + self.joining.len() > MEMBERS_MAX {
-            return Some("it has more members than the protocol allows");
+            return Some("a group has more replicas than the protocol allows");
         }
         // Compare full ids: a reformatted device counts as a different device, which may replace its former self.
         let mut members: Vec<_> = self.in_sync.iter().chain(&self.joining).collect();
         members.sort_unstable();
         members.dedup();
         if members.len() != self.in_sync.len() + self.joining.len() {
-            return Some("a device is a member twice");
+            return Some("a group lists the same device twice");
         }
         None
     }

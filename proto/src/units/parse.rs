@@ -19,12 +19,13 @@ impl fmt::Display for ParseByteSizeError {
         match self.rounded_bytes {
             Some(bytes) => write!(
                 f,
-                "`{text}` is no whole number of bytes: write {}",
+                "`{text}` is not a whole number of bytes: use {}",
                 nearest_sizes(bytes)
             ),
             None => write!(
                 f,
-                "`{text}` is not a size: write a number and a unit of 1024, as 512M, 10Gi or 1.5TiB"
+                "`{text}` is not a valid size: use a number with a binary unit (powers of 1024), such as 512M, 10Gi \
+                 or 1.5TiB"
             ),
         }
     }

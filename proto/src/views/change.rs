@@ -9,19 +9,19 @@ use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
     /// The given layer number does not identify a snapshot in this table.
-    #[error("layer {0} is no snapshot of the volume")]
+    #[error("the volume has no snapshot with the internal ID {0}")]
     NoSnapshot(Layer),
     /// The layer number proposed for the writes after a snapshot or rollback is not above the one currently in use, or
     /// it is the reserved value [`Layer::HEAD`].
-    #[error("layer {0} can't follow the volume's head")]
+    #[error("internal snapshot ID {0} is stale: it must be higher than the volume's current one")]
     StaleNumber(Layer),
     /// The new snapshot's cut (the last write version it includes) is below that of an earlier snapshot, or it is zero
     /// or [`Version::MAX`].
-    #[error("the cut {0} can't follow the volume's last one")]
+    #[error("invalid snapshot point: write version {0} is reserved, or older than the volume's previous snapshot")]
     BadCut(Version),
     /// The table would have too many snapshots or too many ranges of write history (spans), or its revision numbers are
     /// exhausted.
-    #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")]
+    #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy the volume")]
     TooMany,
 }
 

@@ -50,8 +50,8 @@ impl Credential {
     pub fn load(path: impl AsRef<Path>) -> Result<Credential, SecretError> {
         let path = path.as_ref();
         Credential::parse(&secret_file::read(path)?).map_err(|why| SecretError::Refused {
-            what: format!("{} is no credential ({why})", path.display()),
-            hint: "copy the file again, or ask an operator for a new one".to_string(),
+            what: format!("{} is not a valid credential file ({why})", path.display()),
+            hint: "copy the credential file again, or ask an operator for a new one".to_string(),
         })
     }
 
@@ -60,11 +60,13 @@ impl Credential {
     /// # Errors
     /// A description of the problem. It never quotes the file, which contains secrets.
     pub fn parse(content: &[u8]) -> Result<Credential, String> {
-        let text = std::str::from_utf8(content).map_err(|_| "it is not text")?;
-        let table = DeTable::parse(text).map_err(|_| "it is not TOML")?.into_inner();
+        let text = std::str::from_utf8(content).map_err(|_| "the file is not UTF-8 text")?;
+        let table = DeTable::parse(text)
+            .map_err(|_| "the file is not valid TOML")?
+            .into_inner();
         let version = field(&table, "version", |value| Some(value.as_integer()?.as_str() == "1"))?;
         if !version {
-            return Err("this program reads only version 1".to_string());
+            return Err("unsupported credential format: only version 1 is supported".to_string());
         }
         let text = |value: &DeValue<'_>| value.as_str().map(str::to_string);
         let root = |value: &DeValue<'_>| Some(PublicKey(*key_bytes(value, KEY_PREFIX)?));
@@ -101,11 +103,11 @@ impl Credential {
     pub fn owner(&self) -> Result<Peer, String> {
         let owner = Peer::of(&self.certificate.0, self.cluster, &self.roots).map_err(|why| why.to_string())?;
         if owner.fingerprint != self.key.public().fingerprint() || owner.claims.name != self.name {
-            return Err("the certificate is for another key or name".to_string());
+            return Err("the certificate does not match the credential's key or name".to_string());
         }
         match &self.cluster_key {
             Some(key) if !self.roots.0.contains(&key.root().public()) => {
-                Err("`cluster_key` is the key of another cluster".to_string())
+                Err("`cluster_key` belongs to a different cluster".to_string())
             }
             _ => Ok(owner),
         }
@@ -215,8 +217,8 @@ impl Credential {
 }
 
 fn field<T>(table: &DeTable<'_>, name: &str, read: impl FnOnce(&DeValue<'_>) -> Option<T>) -> Result<T, String> {
-    let value = table.get(name).ok_or_else(|| format!("`{name}` is missing"))?;
-    read(value.get_ref()).ok_or_else(|| format!("`{name}` is damaged"))
+    let value = table.get(name).ok_or_else(|| format!("field `{name}` is missing"))?;
+    read(value.get_ref()).ok_or_else(|| format!("field `{name}` is malformed"))
 }
 
 fn list<T>(value: &DeValue<'_>, read: impl Fn(&DeValue<'_>) -> Option<T>) -> Option<Vec<T>> {
@@ -261,6 +263,9 @@ mod tests {
     #[test]
     fn an_error_quotes_no_secret() {
         let broken = credential(1).text().replace("\nkey = \"", "\nkey = ");
-        assert_eq!(Credential::parse(broken.as_bytes()).unwrap_err(), "it is not TOML");
+        assert_eq!(
+            Credential::parse(broken.as_bytes()).unwrap_err(),
+            "the file is not valid TOML"
+        );
     }
 }

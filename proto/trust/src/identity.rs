@@ -189,7 +189,8 @@ impl Identity {
         let is_signed = !differs || old.roots().0.contains(&new.issuer);
         if credential.cluster != self.cluster || !is_signed || new.claims.name != old.claims.name {
             return Err(format!(
-                "the new credential is `{}` of cluster {}, but this process is `{}` of cluster {}: restart it",
+                "the new credential is for `{}` in cluster {}, but this process runs as `{}` in cluster {}: restart \
+                 the process to use it",
                 new.claims.name, credential.cluster, old.claims.name, self.cluster
             ));
         }
@@ -285,13 +286,18 @@ impl Identity {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TrustError {
     /// The peer presented no certificate.
-    #[error("no credential was given: say --credential FILE; an operator makes one with `cairn access create`")]
+    #[error(
+        "no credential was provided: pass --credential FILE; an operator can create one with `cairn access create`"
+    )]
     NoCertificate,
     /// The certificate was not signed by this cluster's root key.
-    #[error("this cluster did not sign the certificate: ask for a new credential")]
+    #[error("the certificate is not signed by this cluster's CA: request a new credential")]
     NotSigned,
     /// The certificate names another cluster.
-    #[error("this credential is for cluster {theirs}, here is {ours}: check the address, or use another credential")]
+    #[error(
+        "cluster mismatch: a credential for cluster {theirs} was presented to cluster {ours}; check the address, or \
+         use another credential"
+    )]
     ForeignCluster {
         /// The cluster of this process.
         ours: ClusterId,
@@ -299,13 +305,13 @@ pub enum TrustError {
         theirs: ClusterId,
     },
     /// The peer's key is revoked, or was never registered. Holds the name in its certificate and the key's fingerprint.
-    #[error("this cluster knows no `{0}` ({1}): ask for a new credential")]
+    #[error("credential `{0}` (key {1}) is unknown to this cluster: request a new credential")]
     UnknownKey(String, Fingerprint),
     /// The certificate has expired. Holds the principal's name and the expiry time in Unix seconds.
-    #[error("the credential `{0}` ended on {day}: `cairn access rotate {0}`", day = format_date(*.1))]
+    #[error("credential `{0}` expired on {day}: renew it with `cairn access rotate {0}`", day = format_date(*.1))]
     Expired(String, u64),
     /// The server has a valid certificate of this cluster, but is not the server that the client meant to reach.
-    #[error("`{0}` ({1}) answered in the place of another server")]
+    #[error("the server identified itself as `{0}` (key {1}), which is not the expected server")]
     WrongServer(String, Fingerprint),
 }
 

@@ -71,7 +71,7 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Role, String> {
         let role = Role::ALL.into_iter().find(|role| role.as_str() == text);
-        role.ok_or_else(|| format!("there is no such role: choose from {}", Roles::of(&Role::ALL)))
+        role.ok_or_else(|| format!("unknown role: choose from {}", Roles::of(&Role::ALL)))
     }
 }
 

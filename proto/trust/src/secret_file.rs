@@ -49,18 +49,21 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
-            return refuse("is a link", "name the file itself");
+            return refuse(
+                "is a symbolic link",
+                "specify the path of the file itself, not of a link to it",
+            );
         }
         opened => opened.map_err(unreadable)?,
     };
     let found = file.metadata().map_err(unreadable)?;
     if !found.is_file() {
-        return refuse("is no regular file", "check the path");
+        return refuse("is not a regular file", "check the path");
     }
     let user = rustix::process::geteuid().as_raw();
     if found.uid() != user && found.uid() != 0 {
         return refuse(
-            "belongs to another user, who could change it",
+            "is owned by another user, who could modify it",
             &format!("chown {user} {}", quote_path(path)),
         );
     }
@@ -68,7 +71,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
         let verb = if found.mode() & 0o004 != 0 {
             "read"
         } else {
-            "changed or run"
+            "modified or executed"
         };
         return refuse(
             &format!("can be {verb} by others"),
@@ -80,7 +83,7 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let mut file = file.take(SECRET_FILE_BYTES_MAX as u64 + 1);
     file.read_to_end(&mut content).map_err(unreadable)?;
     if content.len() > SECRET_FILE_BYTES_MAX {
-        return refuse("is too long for a secret", "check the path");
+        return refuse("is too large to be a key, token or credential file", "check the path");
     }
     Ok(content)
 }
@@ -117,7 +120,7 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let link = dir.path().join("link");
         symlink(&path, &link).unwrap();
-        assert!(read(&link).unwrap_err().to_string().contains("is a link"));
+        assert!(read(&link).unwrap_err().to_string().contains("is a symbolic link"));
         assert!(read(dir.path()).unwrap_err().to_string().contains("no regular file"));
         fs::write(&path, vec![b'a'; 1 << 20]).unwrap();
         assert!(read(&path).unwrap_err().to_string().contains("too long"));

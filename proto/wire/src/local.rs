@@ -75,7 +75,10 @@ pub fn check_same_user(socket: impl AsFd) -> io::Result<()> {
 fn check_peer(socket: impl AsFd, is_allowed: impl FnOnce(Uid) -> bool) -> io::Result<()> {
     let peer = Uid::from_raw(peer_user(socket)?);
     if !is_allowed(peer) {
-        let message = format!("the other side is a process of user {}", peer.as_raw());
+        let message = format!(
+            "the process at the other end of the Unix socket runs as an untrusted user (UID {})",
+            peer.as_raw()
+        );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     Ok(())

@@ -278,7 +278,7 @@ pub enum TlsError {
     #[error("the peer ended the TLS session")]
     Closed,
     /// The peer sent more than [`UNAUTHENTICATED_BYTES_MAX`] during the handshake.
-    #[error("the TLS handshake takes more than {UNAUTHENTICATED_BYTES_MAX} bytes")]
+    #[error("the TLS handshake exceeds the limit of {UNAUTHENTICATED_BYTES_MAX} bytes")]
     LongHandshake,
     /// This end refused the peer's certificate.
     #[error("{0}")]

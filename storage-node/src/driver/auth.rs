@@ -88,7 +88,7 @@ impl Network {
     /// Accepts a connection from the Unix socket, unless the peer runs as a user other than the node's or root.
     pub(super) fn admit_local(&mut self, conn: ConnId, socket: OwnedFd) {
         if let Err(error) = check_owner(&socket) {
-            tracing::debug!(device = %self.device, %conn, %error, "refused on the Unix socket");
+            tracing::debug!(device = %self.device, %conn, %error, "rejected a connection on the Unix socket");
             return self.count_closed("other-user");
         }
         self.connections.insert(conn, Connection::local(socket));
@@ -135,14 +135,21 @@ impl Network {
             Ok(false) => return,
             Err(error) => return self.tls_failed(conn, &error),
         }
-        let peer = match self.auth.identity.check(tls.peer_certificate()) {
-            Ok(peer) if peer.claims.roles.iter().any(|role| role != Role::Guest) => peer,
-            Ok(peer) => return self.refuse(conn, format!("`{}` is a guest: connect to an export", peer.claims.name)),
-            Err(why) => return self.refuse(conn, why.to_string()),
-        };
+        let peer =
+            match self.auth.identity.check(tls.peer_certificate()) {
+                Ok(peer) if peer.claims.roles.iter().any(|role| role != Role::Guest) => peer,
+                Ok(peer) => return self.refuse(
+                    conn,
+                    format!(
+                        "`{}` is a guest credential, which can't access storage nodes directly: connect to an export",
+                        peer.claims.name
+                    ),
+                ),
+                Err(why) => return self.refuse(conn, why.to_string()),
+            };
         let key = peer.fingerprint;
         let is_node = peer.claims.roles.has(Role::Node);
-        tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
+        tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "TLS handshake completed");
         connection.address = format!("`{}` at {}", peer.claims.name, connection.address);
         connection.inbox.share = Some(self.budget.share(Some(key)));
         let event = match std::mem::replace(&mut connection.auth_state, AuthState::Authenticated(Box::new(peer))) {
@@ -165,7 +172,7 @@ impl Network {
         }
         // Debug level, so that unauthenticated peers cannot flood the log. A metric counts the rejections, and the peer
         // receives the reason.
-        tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {message}");
+        tracing::debug!(device = %self.device, %conn, address = connection.address, "connection rejected: {message}");
         self.count_closed("unauthenticated");
         let failed = Failed::new(FailureKind::Unauthorized, message);
         self.enqueue(conn, Envelope::new(Correlation(0), Message::Failed(failed)).encode());
@@ -182,7 +189,10 @@ impl Network {
         match (error, standing) {
             (TlsError::Closed, _) => {}
             (TlsError::Untrusted(why), _) => {
-                tracing::warn!(device = %self.device, "an unknown peer answers for the device at {address}: {why}");
+                tracing::warn!(
+                    device = %self.device,
+                    "the peer at {address} failed to authenticate as the expected device: {why}"
+                );
                 self.count_closed("wrong-key");
             }
             // Debug level: any peer can trigger this, and must not be able to flood the log.
@@ -202,10 +212,15 @@ impl Network {
     pub(super) fn sweep_auth(&mut self) {
         let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
         let over = open.filter_map(|(conn, connection)| match &connection.auth_state {
-            AuthState::Unauthenticated(_, since) => (*since + UNAUTHENTICATED_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
+            AuthState::Unauthenticated(_, since) => {
+                (*since + UNAUTHENTICATED_TIMEOUT <= self.now).then_some((*conn, "no-handshake"))
+            }
             AuthState::Authenticated(peer) => {
                 let why = self.auth.identity.recheck(peer).err()?;
-                tracing::info!(device = %self.device, %conn, address = connection.address, "closing the connection: {why}");
+                tracing::info!(
+                    device = %self.device, %conn, address = connection.address,
+                    "closing the connection: {why}"
+                );
                 Some((*conn, "revoked"))
             }
             AuthState::Local | AuthState::Outgoing(_) => None,

@@ -55,7 +55,7 @@ impl BareDevice {
     /// The device has no store, the store is damaged, or an I/O operation fails.
     pub fn open(&mut self, limits: StoreLimits) -> Result<Store, DriverError> {
         let control = ControlQueue::new(1).map_err(|error| DriverError::Io {
-            operation: "making an eventfd",
+            operation: "creating an eventfd",
             error,
         })?;
         let expect = OpenExpectation::default();

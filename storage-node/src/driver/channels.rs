@@ -132,7 +132,10 @@ impl DeviceLoop {
         let slow = self.channels.iter().filter(|(_, it)| it.congested.is_some_and(is_slow));
         for conn in slow.map(|(conn, _)| *conn).collect::<Vec<_>>() {
             let address = self.address(conn);
-            tracing::warn!(device = %self.device, %conn, address, "closing the channel: it does not take its answers");
+            tracing::warn!(
+                device = %self.device, %conn, address,
+                "closing a client session: the client is not reading its responses"
+            );
             self.network.count_closed("slow");
             self.abort_channel(conn);
         }

@@ -243,10 +243,10 @@ fn admit(header: &FrameHeader, trust: TrustLevel) -> Result<(), FrameError> {
     let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
     let is_hello = header.kind == HELLO_KIND && header.data_bytes == 0 && head_bytes <= STAGE_BYTES_UNAUTHENTICATED;
     if trust == TrustLevel::Unauthenticated && !is_hello {
-        return refuse("type: the first frame is a hello");
+        return refuse("type (the first frame must be a handshake)");
     }
     if trust < TrustLevel::Holder && header.data_bytes > 0 {
-        return refuse("data: no volume was sealed on this connection");
+        return refuse("data (no volume is attached on this connection)");
     }
     Ok(())
 }

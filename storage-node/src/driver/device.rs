@@ -49,8 +49,8 @@ impl fmt::Display for WriteCache {
         f.write_str(match (self.volatile, self.by_operator) {
             (true, false) => "volatile",
             (false, false) => "none",
-            (true, true) => "volatile (said the operator)",
-            (false, true) => "none (said the operator)",
+            (true, true) => "volatile (set by the operator)",
+            (false, true) => "none (set by the operator)",
         })
     }
 }
@@ -71,16 +71,16 @@ pub struct DeviceFile {
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// The path does not exist, and no size was given for creating a file.
-    #[error("it does not exist: check the path. A node creates a file only if it is given a size")]
+    #[error("the path does not exist: check it. A node creates a file-backed device only if a size is specified")]
     Missing,
     /// The path is below `/dev` but is not a block device. A regular file there would live only in memory.
     #[error(
-        "there is no disk of this name, and a file in its place would be kept in memory: check whether the machine has lost \
-                 the disk, and remove the file if there is one"
+        "no block device exists at this path, and a regular file there would be stored only in RAM: check whether \
+         the disk has disappeared from the host, and remove the file if there is one"
     )]
     NoDisk,
     /// The path is neither a regular file nor a block device.
-    #[error("it is {0}: a device is a block device or a file")]
+    #[error("the path is {0}, but must be a block device or a regular file")]
     Kind(&'static str),
     /// A system call failed.
     #[error("{operation} failed: {error}")]
@@ -92,17 +92,24 @@ pub enum DeviceError {
     },
     /// Another process is using the device.
     #[error(
-        "another process uses it (another node, a VM, or a mounted file system): end that, or choose another device"
+        "the device is in use by another process (another node, a VM, or a mounted file system): stop or unmount \
+         that, or choose another device"
     )]
     InUse,
     /// The device is smaller than the minimum size of a store.
-    #[error("it has {}, at least {} are needed", ByteSize(*bytes), ByteSize(DEVICE_BLOCKS_MIN * BLOCK_BYTES as u64))]
+    #[error(
+        "the device is too small: its size is {}, and the minimum is {}",
+        ByteSize(*bytes),
+        ByteSize(DEVICE_BLOCKS_MIN * BLOCK_BYTES as u64)
+    )]
     TooSmall {
         /// Size of the device in bytes.
         bytes: u64,
     },
     /// The device's sectors are larger than a 4 KiB block.
-    #[error("it can't be read in blocks of {BLOCK_BYTES} bytes ({0}): devices with larger sectors are not supported")]
+    #[error(
+        "the device can't be read in {BLOCK_BYTES}-byte blocks ({0}): devices with larger sectors are not supported"
+    )]
     Sectors(#[source] io::Error),
 }
 
@@ -116,7 +123,7 @@ pub(super) fn io_error(doing: &'static str) -> impl Fn(io::Error) -> DeviceError
 pub(super) fn lock_error(error: std::io::Error) -> DeviceError {
     match error.kind() {
         std::io::ErrorKind::WouldBlock => DeviceError::InUse,
-        _ => io_error("locking it")(error),
+        _ => io_error("locking the device")(error),
     }
 }
 
@@ -139,13 +146,15 @@ impl DeviceFile {
             opened => opened?,
         };
         let lock = DeviceLock::try_lock(&file, LockMode::Write).map_err(lock_error)?;
-        let metadata = file.metadata().map_err(io_error("looking at it"))?;
+        let metadata = file
+            .metadata()
+            .map_err(io_error("reading the device's file attributes"))?;
         let is_block_device = metadata.file_type().is_block_device();
         if !is_block_device && is_dev_path(&device.path) {
             return Err(DeviceError::NoDisk);
         }
         let bytes = if is_block_device {
-            seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?
+            seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("querying the device's size")(errno.into()))?
         } else {
             extend_file(&file, metadata.len(), device.create_size)?
         };
@@ -233,7 +242,7 @@ pub(super) fn metadata_of(path: &Path) -> Result<Metadata, DeviceError> {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(DeviceError::Missing),
-        Err(error) => return Err(io_error("looking at it")(error)),
+        Err(error) => return Err(io_error("reading the device's file attributes")(error)),
     };
     let kind = metadata.file_type();
     if kind.is_dir() {
@@ -267,7 +276,7 @@ fn open_existing(path: &Path) -> Result<File, DeviceError> {
         let opened = open_direct(OpenOptions::new().read(true).write(true), path, exclusive);
         opened.map_err(|error| match Errno::from_io_error(&error) {
             Some(Errno::BUSY) => DeviceError::InUse,
-            _ => io_error("opening it for reading and writing")(error),
+            _ => io_error("opening the device for reading and writing")(error),
         })
     };
     // Retry: unlike a lock, an `O_EXCL` claim cannot be released explicitly. It lasts until the kernel drops its last
@@ -294,8 +303,8 @@ pub(super) fn open_direct(options: &mut OpenOptions, path: &Path, flags: OFlags)
 /// Linux marks the pages clean. 2. The device is reopened, and recovery reads those pages from the cache. 3. The store
 /// builds on data that the next power cut removes.
 fn drop_cached_pages(file: &File) -> Result<(), DeviceError> {
-    file.sync_data().map_err(io_error("flushing it"))?;
-    fadvise(file, 0, None, Advice::DontNeed).map_err(|errno| io_error("dropping its cached pages")(errno.into()))
+    file.sync_data().map_err(io_error("flushing the device"))?;
+    fadvise(file, 0, None, Advice::DontNeed).map_err(|errno| io_error("dropping the device's page cache")(errno.into()))
 }
 
 /// Inspects a device's content through `read`, which takes a start block and a block count.
@@ -309,7 +318,7 @@ fn probe_with(
     match probe_read(&blocks, geometry) {
         Some(Probe::Blank) => {
             let count = EDGE_BLOCKS.min(geometry.blocks);
-            let edge = |start| read(DeviceBlock(start), count).map_err(io_error("reading it"));
+            let edge = |start| read(DeviceBlock(start), count).map_err(io_error("reading the device"));
             Ok(probe_edges(&edge(0)?, &edge(geometry.blocks - count)?))
         }
         Some(found) => Ok(found),
@@ -318,7 +327,7 @@ fn probe_with(
             let error = error.expect("a block could not be read");
             Err(match error.kind() {
                 io::ErrorKind::InvalidInput => DeviceError::Sectors(error),
-                _ => io_error("reading it")(error),
+                _ => io_error("reading the device")(error),
             })
         }
     }
@@ -332,17 +341,17 @@ fn read_blocks(file: &File, at: DeviceBlock, blocks: u64) -> io::Result<Bytes> {
 
 fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
     if let Some(parent) = path.parent() {
-        std::fs::create_dir_all(parent).map_err(io_error("making its directory"))?;
+        std::fs::create_dir_all(parent).map_err(io_error("creating the device file's directory"))?;
     }
     let blank = OpenOptions::new().write(true).create_new(true).open(path);
-    let blank = blank.map_err(io_error("making it"))?;
+    let blank = blank.map_err(io_error("creating the device file"))?;
     extend_file(&blank, 0, Some(size))?;
     // Sync the directory too. Otherwise a power failure could remove a device file that holds acknowledged writes.
-    blank.sync_all().map_err(io_error("making it"))?;
+    blank.sync_all().map_err(io_error("creating the device file"))?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))
         .and_then(|directory| directory.sync_all())
-        .map_err(io_error("making it"))?;
+        .map_err(io_error("creating the device file"))?;
     open_existing(path)
 }
 
@@ -351,8 +360,9 @@ fn create(path: &Path, size: ByteSize) -> Result<File, DeviceError> {
 fn extend_file(file: &File, length: u64, size: Option<ByteSize>) -> Result<u64, DeviceError> {
     match size {
         Some(size) if length == 0 => {
-            file.set_len(size.0).map_err(io_error("giving it its size"))?;
-            file.sync_all().map_err(io_error("giving it its size"))?;
+            file.set_len(size.0)
+                .map_err(io_error("setting the device file's size"))?;
+            file.sync_all().map_err(io_error("setting the device file's size"))?;
             Ok(size.0)
         }
         _ => Ok(length),

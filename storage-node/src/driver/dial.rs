@@ -28,7 +28,7 @@ impl DeviceLoop {
             let named = std::thread::Builder::new().name("cairn-reach".to_string());
             named.spawn(move || run(peer, &address, &queue))
         } else {
-            Err(io::Error::other("too many attempts are under way"))
+            Err(io::Error::other("too many connection attempts are in progress"))
         };
         match spawned {
             Ok(_) => {
@@ -36,7 +36,7 @@ impl DeviceLoop {
                 self.dialing.insert(peer, card);
             }
             Err(error) => {
-                tracing::warn!(device = %self.device, ?peer, %error, "can't connect to another device");
+                tracing::warn!(device = %self.device, ?peer, %error, "can't connect to a peer device");
                 self.host.handle(self.now, HostEvent::PeerDisconnected { peer });
             }
         }
@@ -54,7 +54,7 @@ impl DeviceLoop {
                 let address = socket
                     .peer_addr()
                     .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
-                tracing::debug!(device = %self.device, %conn, %address, "connected to another device");
+                tracing::debug!(device = %self.device, %conn, %address, "connected to a peer device");
                 let tls = self.network.auth.start_client_tls(&card);
                 let standing = AuthState::Outgoing(peer);
                 let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
@@ -66,7 +66,7 @@ impl DeviceLoop {
                 self.network.dirty.insert(conn);
             }
             Err(error) => {
-                tracing::debug!(device = %self.device, ?peer, %error, "can't connect to another device");
+                tracing::debug!(device = %self.device, ?peer, %error, "can't connect to a peer device");
                 self.host.handle(self.now, HostEvent::PeerDisconnected { peer });
             }
         }
@@ -83,7 +83,7 @@ impl DeviceLoop {
         self.dialing.remove(&peer);
         if let Some(conn) = self.network.peers.remove(&peer) {
             let address = self.address(conn);
-            tracing::debug!(device = %self.device, %conn, address, "closing the connection to another device");
+            tracing::debug!(device = %self.device, %conn, address, "closing the connection to a peer device");
             self.network.close(conn);
         }
     }
@@ -104,7 +104,7 @@ fn run(peer: PeerId, address: &str, queue: &Arc<ControlQueue>) {
 }
 
 fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the address names nothing");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name did not resolve to any address");
     for address in address.to_socket_addrs()?.take(REACH_ADDRESSES_MAX) {
         match TcpStream::connect_timeout(&address, timeout) {
             Ok(socket) => return Ok(socket),

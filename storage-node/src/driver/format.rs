@@ -41,7 +41,7 @@ impl DeviceFile {
             let zeroes = BlockBuf::zeroed(count as usize);
             file.write_all_at(&zeroes, start * BLOCK_BYTES as u64)
                 .and_then(|()| file.sync_all())
-                .map_err(io_error("clearing it"))
+                .map_err(io_error("wiping the device"))
         };
         zero(0, edge.min(blocks - 1))?;
         zero(blocks - edge, edge - 1)?;

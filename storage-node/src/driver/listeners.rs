@@ -40,7 +40,10 @@ impl Listeners {
             local: None,
         };
         if let Err(error) = listeners.listen_locally() {
-            tracing::warn!(%address, %error, "no Unix socket yet: clients on this machine come over TCP");
+            tracing::warn!(
+                %address, %error,
+                "can't listen on the Unix socket yet; local clients will connect over TCP"
+            );
         }
         Ok(listeners)
     }
@@ -71,7 +74,7 @@ impl Listeners {
     pub(super) fn accept(&self) -> impl Iterator<Item = io::Result<(OwnedFd, Option<SocketAddr>)>> {
         let note = |prepared: io::Result<()>| {
             if let Err(error) = prepared {
-                tracing::debug!(%error, "can't set options of a socket");
+                tracing::debug!(%error, "can't set socket options");
             }
         };
         let remote = self.tcp.accept().map(|(socket, origin)| {

@@ -158,7 +158,7 @@ impl Network {
                     return Some(NetworkEvent::Event(HostEvent::BadFrame { conn, error }));
                 }
                 (ParseOutcome::Invalid(error), Some(_)) => {
-                    tracing::warn!(device = %self.device, %conn, %error, "another device sent what is no frame");
+                    tracing::warn!(device = %self.device, %conn, %error, "malformed frame from a peer device");
                     self.abort(conn);
                 }
                 (ParseOutcome::Incomplete, _) => {
@@ -244,7 +244,7 @@ impl Network {
         }
         if count == 0 {
             match result {
-                Ok(_) => tracing::debug!(device = %self.device, %conn, "disconnected by the peer"),
+                Ok(_) => tracing::debug!(device = %self.device, %conn, "connection closed by the peer"),
                 Err(error) => tracing::debug!(device = %self.device, %conn, %error, "disconnected"),
             }
             return self.abort(conn);
@@ -267,7 +267,7 @@ impl Network {
         let count = *result.as_ref().unwrap_or(&0);
         self.sending -= connection.outgoing.sent(self.now, count);
         if let Err(error) = result {
-            tracing::debug!(device = %self.device, %conn, %error, "can't send");
+            tracing::debug!(device = %self.device, %conn, %error, "can't send on the connection");
             self.sending -= connection.outgoing.discard();
             if connection.closing.is_none() {
                 self.abort(conn);
@@ -313,9 +313,9 @@ impl Network {
                 };
                 let is_stalled = others_wait && connection.inbox.is_stalled(now, limits);
                 if connection.outgoing.is_stuck(now, timeout) {
-                    Some((*conn, "it does not take its answers"))
+                    Some((*conn, "the client is not reading its responses"))
                 } else if (is_stalled || connection.inbox.is_late(now, limits)) && !connection.congested {
-                    Some((*conn, "a frame has begun and does not end"))
+                    Some((*conn, "timed out waiting for the rest of a partially received frame"))
                 } else {
                     None
                 }

@@ -92,7 +92,7 @@ pub(super) fn open(
             StoreState::Opening(progress) if clock::now() >= log_at => {
                 log_at = clock::now() + PROGRESS_INTERVAL;
                 let device = store.identity().map(|identity| identity.device.uuid);
-                tracing::info!(?device, "still opening: {progress}");
+                tracing::info!(?device, "still opening the device: {progress}");
             }
             StoreState::Opening(_) => {}
         }
@@ -126,9 +126,9 @@ fn log_damage(store: &Store) {
         let device = store.identity().map(|identity| identity.device.uuid);
         tracing::warn!(
             ?device,
-            "{copies} superblock copies, {checkpoints} checkpoints and {map_pages} copies of pages of the free-space map were \
-             damaged; others were good, nothing is lost, and \
-             the copies are written anew; check the disk"
+            "found damaged metadata on the device: {copies} superblock copies, {checkpoints} checkpoints and \
+             {map_pages} copies of free-space map pages; no data was lost, and they are rewritten from intact \
+             copies; check the disk"
         );
     }
 }

@@ -177,7 +177,7 @@ impl Acceptor {
         while !self.is_closed() {
             for accepted in listeners.accept() {
                 if let Err(error) = accepted.and_then(|(socket, origin)| self.hand_over(socket, origin)) {
-                    tracing::warn!(%error, "can't accept a connection; trying again soon");
+                    tracing::warn!(%error, "can't accept a connection; retrying shortly");
                     std::thread::park_timeout(ACCEPT_PAUSE);
                 }
             }

@@ -23,7 +23,8 @@ impl DeviceLoop {
         if self.host.set_room(self.now, preallocate(&self.file, wanted)) {
             tracing::warn!(
                 device = %self.device,
-                "the file system of the device is nearly full, so the device takes no new data: make room there"
+                "the file system that holds the device file is nearly full, so the device accepts no new data: free \
+                 up space on that file system"
             );
         }
         true

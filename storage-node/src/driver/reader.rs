@@ -39,9 +39,10 @@ impl DeviceReader {
     pub fn open(path: &Path) -> Result<DeviceReader, DeviceError> {
         let metadata = metadata_of(path)?;
         let opened = open_direct(OpenOptions::new().read(true), path, OFlags::empty());
-        let file = opened.map_err(io_error("opening it for reading"))?;
+        let file = opened.map_err(io_error("opening the device for reading"))?;
         let lock = DeviceLock::try_lock(&file, LockMode::Read).map_err(lock_error)?;
-        let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?;
+        let bytes =
+            seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("querying the device's size")(errno.into()))?;
         let is_block_device = metadata.file_type().is_block_device();
         Ok(DeviceReader {
             file,

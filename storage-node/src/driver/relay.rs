@@ -65,7 +65,7 @@ impl RelayThread {
                 };
                 let engine = Engine::new(limits.io_engine).map_err(io::Error::other);
                 if let Err(error) = engine.and_then(|engine| relay.run(engine, &Rc::new(event))) {
-                    tracing::error!(%error, "the I/O engine of a relay failed: its clients will reconnect");
+                    tracing::error!(%error, "the I/O engine of a network thread failed; its clients will reconnect");
                 }
             })?;
         Ok(RelayThread { mailbox, thread })
@@ -239,7 +239,10 @@ impl Relay {
         let id = route.id;
         let device = &route.device;
         if !route.backlog.has_room(cost) {
-            tracing::warn!(%conn, address = self.network.address(conn), "closing a channel: too much of this key waits for its device");
+            tracing::warn!(
+                %conn, address = self.network.address(conn),
+                "closing a client session: too many requests from this credential are queued for the device"
+            );
             self.network.count_closed("backlog");
             return self.close_route(id);
         }
@@ -261,7 +264,7 @@ impl Relay {
         }
         let Some(device) = self.devices.find(hello.device.uuid) else {
             let message = format!(
-                "this node does not serve device {}: ask the metadata servers where that is now",
+                "this node does not serve device {}: get its current address from the metadata servers",
                 hello.device
             );
             let failed = Envelope::new(

@@ -183,7 +183,7 @@ impl DeviceLoop {
                 .map_err(engine_error)?;
         }
         self.drain_disk();
-        tracing::info!(device = %self.device, "stopped");
+        tracing::info!(device = %self.device, "device stopped");
         self.host
             .store()
             .failed()
@@ -225,7 +225,7 @@ impl DeviceLoop {
                     ..
                 } => self.handle_frame(conn, envelope),
                 NetworkEvent::Frame { conn, .. } => {
-                    let error = DecodeError::Invalid("channel: this connection is not shared");
+                    let error = DecodeError::Invalid("channel (this connection is not multiplexed)");
                     self.handle_bad_frame(conn, FrameError::Header(error));
                 }
                 NetworkEvent::Event(HostEvent::BadFrame { conn, error }) => self.handle_bad_frame(conn, error),
@@ -308,7 +308,7 @@ impl DeviceLoop {
             }
         }
         if self.control.is_stopping() && self.stop_deadline.is_none() {
-            tracing::info!(device = %self.device, connections = self.network.connections.len(), "stopping");
+            tracing::info!(device = %self.device, connections = self.network.connections.len(), "stopping the device");
             self.stop_deadline = Some(self.now + DRAIN_TIMEOUT);
         }
     }
@@ -320,7 +320,7 @@ impl DeviceLoop {
         let timeout = self.limits.disk_timeout;
         let oldest_operation = self.engine.oldest_disk_operation();
         if oldest_operation.is_some_and(|since| self.now.saturating_since(since) >= timeout) {
-            let description = || format!("the disk has not answered for more than {} s", timeout.as_secs());
+            let description = || format!("the disk has not responded for more than {} s", timeout.as_secs());
             status.failed.get_or_insert_with(description);
         }
         status
@@ -376,7 +376,7 @@ impl DeviceLoop {
                 self.network.trust(conn, TrustLevel::HelloAccepted);
                 let peer = self.host.peer(conn);
                 if self.may_log(conn) {
-                    tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer");
+                    tracing::info!(device = %self.device, %conn, address = self.address(conn), ?peer, "peer connected");
                 }
             }
             Message::Sealed(sealed) => {
@@ -384,16 +384,19 @@ impl DeviceLoop {
                 let volume = sealed.holder.volume;
                 let generation = sealed.holder.generation;
                 if self.may_log(conn) {
-                    tracing::info!(device = %self.device, %conn, %volume, %generation, "sealed");
+                    tracing::info!(
+                        device = %self.device, %conn, %volume, %generation,
+                        "volume attached; older clients fenced"
+                    );
                 }
             }
             Message::Failed(failed) if matches!(failed.kind, FailureKind::Unauthorized | FailureKind::Invalid) => {
                 let address = self.address(conn).to_string();
                 if self.logged_refusals.allows(self.now, &address, LOGGED_REFUSALS_MAX) {
-                    tracing::warn!(device = %self.device, %conn, address, "refused: {failed}");
+                    tracing::warn!(device = %self.device, %conn, address, "request rejected: {failed}");
                 }
             }
-            Message::Failed(failed) => tracing::debug!(device = %self.device, %conn, "refused: {failed}"),
+            Message::Failed(failed) => tracing::debug!(device = %self.device, %conn, "request rejected: {failed}"),
             _ => {}
         }
         if envelope.flags.trace && self.may_log(conn) {
@@ -431,7 +434,7 @@ impl DeviceLoop {
             return false;
         };
         if end_by <= self.now {
-            tracing::warn!(device = %self.device, "stopping with requests in flight");
+            tracing::warn!(device = %self.device, "stopping the device with requests still in flight");
             return true;
         }
         let is_idle = self.host.status().requests == 0;

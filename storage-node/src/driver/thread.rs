@@ -71,16 +71,16 @@ pub enum DriverError {
         error: io::Error,
     },
     /// A write or flush failed. The device acknowledges nothing until it is reopened.
-    #[error("it could not be written to ({0}), and is to be opened anew")]
+    #[error("a write to the device failed ({0}), so the device must be reopened")]
     Failed(#[source] DiskError),
     /// The disk that backed the device has disappeared, and its path now refers to a different disk.
-    #[error("its disk is gone, and another one stands at its path")]
+    #[error("the device's disk was removed, and a different disk is now at its path")]
     Replaced,
     /// The thread was asked to stop while it was still opening the device.
-    #[error("it was stopped while it was opened")]
+    #[error("the device was stopped while it was still being opened")]
     Stopped,
     /// The thread exited without a result because it panicked. The log has details.
-    #[error("its thread ended by a bug: see the log, and report it")]
+    #[error("the device's I/O thread crashed: this is a bug; see the log, and report it")]
     Panicked,
 }
 
@@ -280,7 +280,7 @@ fn run(
     };
     if let Some(params) = config.format {
         let identity = open::format(&mut engine, &file, params, geometry)?;
-        tracing::info!(device = %identity.device, cluster = %identity.cluster, "formatted");
+        tracing::info!(device = %identity.device, cluster = %identity.cluster, "device formatted");
         expect.device = Some(identity.device.uuid);
     }
     // Read the clock before opening the store: any read grant issued before the restart began no later than this.
@@ -294,7 +294,7 @@ fn run(
     let identity = store.identity().expect("it is open");
     let recovered = store.recovered_seq();
     let io_engine = engine.kind();
-    tracing::info!(device = %identity.device, commit = %recovered, io_engine = io_engine.as_str(), "opened");
+    tracing::info!(device = %identity.device, commit = %recovered, io_engine = io_engine.as_str(), "device opened");
     let mut host_config = HostConfig::new(identity.cluster, config.node.roots(), identity.device);
     host_config.limits = config.host;
     host_config.limits.medium = super::medium::medium_of(&file);

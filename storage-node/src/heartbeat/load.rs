@@ -63,6 +63,7 @@ async fn report(meta: MetaClient, responses: Vec<oneshot::Receiver<DeviceSample>
         return None;
     }
     let response = meta.report_device_load(ReportDeviceLoadRequest { devices }).await;
-    let response = response.inspect_err(|error| tracing::debug!(%error, "can't report the load of devices"));
+    let response = response
+        .inspect_err(|error| tracing::debug!(%error, "can't report device I/O statistics to the metadata servers"));
     Some(response.ok()?.interval())
 }

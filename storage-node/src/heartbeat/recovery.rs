@@ -103,7 +103,10 @@ impl Reporter {
         let highest = self.meta.incarnation().map(|card| card.incarnation());
         theirs.filter(|_| theirs == highest).ok_or_else(|| ClientError {
             code: Code::Superseded,
-            message: "a recovery has replaced the metadata server that answered: stop it".to_string(),
+            message:
+                "the metadata server that responded is obsolete, because a metadata recovery replaced it: stop that \
+                 server"
+                    .to_string(),
             outcome_unknown: false,
         })
     }
@@ -145,7 +148,10 @@ impl Reporter {
             };
             self.meta.report_found(request).await?;
         }
-        tracing::info!(path = %device.path.display(), volumes = found.len(), "told the recovery what the device holds");
+        tracing::info!(
+            path = %device.path.display(), volumes = found.len(),
+            "reported the device's replicas to the metadata servers for the metadata recovery"
+        );
         Ok(())
     }
 
@@ -160,8 +166,8 @@ impl Reporter {
         if !was_wrong {
             tracing::error!(
                 node = self.name,
-                "wrong-cluster: {error}. The devices are of cluster {}, and are still served. If the metadata was \
-                 lost: `cairn meta recover`",
+                "wrong-cluster: {error}. This node's devices belong to cluster {} and continue to serve I/O. If the \
+                 cluster's metadata was lost, run `cairn meta recover`",
                 self.meta.identity().cluster()
             );
         }

@@ -52,7 +52,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         };
         let Some(access) = access.filter(|access| *access >= needed) else {
             return Err(unauthorized(
-                "this grant was made for another client: attach the volume anew",
+                "the access token was issued to another client: reattach the volume",
             ));
         };
         self.check_capability(shown).map(|()| access)
@@ -63,12 +63,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let connection = &self.connections[&conn];
         if shown.rights != Rights::Snapshot(layer) || connection.remote.is_some_and(|remote| remote.key != shown.key) {
             return Err(unauthorized(
-                "this grant is for another client or another snapshot: open the snapshot anew",
+                "the access token was issued for another client or another snapshot: reopen the snapshot",
             ));
         }
         if shown.while_public && !self.policy.public.contains(&(shown.volume, layer)) {
             return Err(unauthorized(
-                "this device does not know the snapshot as public: open it anew",
+                "the access token is for a public snapshot, but this device does not list the snapshot as public: \
+                 reopen it",
             ));
         }
         if connection.snapshots.get(&(shown.volume, layer)) == Some(shown) {
@@ -91,7 +92,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn check_capability(&mut self, shown: &Capability) -> Result<(), Failed> {
         if self.keys.revoked.contains(&shown.key) {
             return Err(unauthorized(format!(
-                "the key {} is revoked: ask for a new credential",
+                "credential key {} was revoked: request a new credential",
                 shown.key
             )));
         }
@@ -99,8 +100,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let verify = || grants_any && shown.is_valid(&self.config.roots, self.config.cluster);
         if !verify_once(&mut self.keys.capabilities, shown, verify) {
             return Err(unauthorized(format!(
-                "the capability for generation {} of volume {} was not granted by this cluster's metadata servers: \
-                 attach the volume anew",
+                "the access token for generation {} of volume {} was not issued by this cluster's metadata servers: \
+                 reattach the volume",
                 shown.generation, shown.volume
             )));
         }
@@ -112,7 +113,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let verify = || card.is_valid(&self.config.roots, self.config.cluster);
         if !verify_once(&mut self.keys.cards, card, verify) {
             return Err(unauthorized(
-                "this cluster did not sign the device card: ask the metadata servers for it",
+                "the peer device's address record is not signed by this cluster: get it from the metadata servers",
             ));
         }
         Ok(())

@@ -202,18 +202,24 @@ pub enum CloseReason {
 impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CloseReason::BadFrame(error) => write!(f, "bad frame: {error}"),
-            CloseReason::Refused(message) => write!(f, "refused: {message}"),
-            CloseReason::NoHello(time) => write!(f, "it said no hello within {} ms", time.as_millis()),
-            CloseReason::Idle(time) => write!(f, "nothing came from it for {} ms", time.as_millis()),
-            CloseReason::Unexpected(what) => write!(f, "it sent {what}, which a client never sends here"),
-            CloseReason::Revoked(key) => write!(f, "the key {key} is revoked"),
-            CloseReason::RootReplaced => f.write_str("the root was replaced"),
-            CloseReason::Flood => f.write_str("it has far more in flight than its hello was answered with"),
-            CloseReason::TooMany(count) => write!(f, "{count} connections are open already"),
-            CloseReason::Evicted => {
-                f.write_str("it had no volume attached and was idle, and another one needed its place")
+            CloseReason::BadFrame(error) => write!(f, "malformed frame: {error}"),
+            CloseReason::Refused(message) => write!(f, "rejected: {message}"),
+            CloseReason::NoHello(time) => write!(f, "the client sent no handshake within {} ms", time.as_millis()),
+            CloseReason::Idle(time) => write!(
+                f,
+                "idle timeout: nothing received from the client for {} ms",
+                time.as_millis()
+            ),
+            CloseReason::Unexpected(what) => write!(f, "protocol error: the client unexpectedly sent {what}"),
+            CloseReason::Revoked(key) => write!(f, "credential key {key} was revoked"),
+            CloseReason::RootReplaced => f.write_str("the cluster's root CA was replaced"),
+            CloseReason::Flood => {
+                f.write_str("the client far exceeded the limit on in-flight requests that was set in the handshake")
             }
+            CloseReason::TooMany(count) => write!(f, "too many connections: {count} are already open"),
+            CloseReason::Evicted => f.write_str(
+                "the connection was idle with no volume attached, and its slot was needed for a new connection",
+            ),
         }
     }
 }

@@ -97,18 +97,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn check_hello(&self, theirs: &Hello, mine: &Hello) -> Result<u16, Failed> {
         let version = mine.common_version(theirs).ok_or_else(|| {
             let reason = format!(
-                "this device speaks feature levels {} to {}, you speak {} to {}: upgrade the older side",
+                "incompatible versions: this device supports feature levels {} to {}, the client {} to {}; upgrade \
+                 the older side",
                 mine.version_min, mine.version_max, theirs.version_min, theirs.version_max
             );
             Failed::new(FailureKind::VersionUnsupported, reason)
         })?;
         if theirs.cluster != mine.cluster {
-            let reason = format!("this device is of cluster {}, not of {}", mine.cluster, theirs.cluster);
+            let reason = format!(
+                "this device belongs to cluster {}, not to cluster {}",
+                mine.cluster, theirs.cluster
+            );
             return Err(Failed::new(FailureKind::WrongCluster, reason));
         }
         if theirs.device != mine.device {
             let reason = format!(
-                "this is device {}, not {}: ask the metadata servers where that is now",
+                "this is device {}, not device {}: get that device's current address from the metadata servers",
                 mine.device, theirs.device
             );
             return Err(Failed::new(FailureKind::WrongDevice, reason));
@@ -135,7 +139,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let over = |holder: Holder| holder.generation < rules.seen(holder.volume);
         if !connection.add_proof(capability, access, limits.volumes_per_connection, over) {
             let reason = format!(
-                "more than {} volumes on one connection: open another one",
+                "more than {} volumes on one connection: open another connection",
                 limits.volumes_per_connection
             );
             return self.fail(request, FailureKind::TooManyInFlight, reason);
@@ -214,7 +218,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         );
         let parked = self.tables.take(is_given_up);
         for request in waiting.into_iter().filter_map(|queued| queued.request).chain(parked) {
-            let reason = "its client has a newer connection: ask there";
+            let reason = "the client has opened a newer connection: resend the request on that one";
             self.fail(&request, FailureKind::TooManyInFlight, reason);
         }
     }
@@ -345,7 +349,7 @@ fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proo
     match shown {
         None => Err(not_sealed(holder)),
         Some(proof) if proof.access < needed => {
-            let reason = format!("the capability for volume {} is for reading only", holder.volume);
+            let reason = format!("the access token for volume {} is read-only", holder.volume);
             Err(Failed::new(FailureKind::Unauthorized, reason))
         }
         Some(proof) => Ok(proof),
@@ -354,7 +358,8 @@ fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proo
 
 fn not_sealed(holder: Holder) -> Failed {
     let reason = format!(
-        "generation {} of volume {} is not sealed on this connection: send a seal and wait for its answer first",
+        "generation {} of volume {} is not registered on this connection: the client must first send a seal request, \
+         which fences older attachments, and wait for the response",
         holder.generation, holder.volume
     );
     Failed::new(FailureKind::NotSealed, reason)

@@ -214,11 +214,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 Ok(())
             }
             Ok(proof) if range.chunk().0 >= proof.chunks => Err(unauthorized(format!(
-                "blocks {range} are beyond the {} chunks of the capability: show a newer one",
+                "blocks {range} are beyond the volume size in the access token ({} chunks): present a newer token",
                 proof.chunks
             ))),
             Ok(_) if !self.has_view(request.holder.volume, layer) => Err(table_mismatch(format!(
-                "layer {layer} is no view: send the table first"
+                "the device does not know snapshot layer {layer}: the client must first send the volume's snapshot \
+                 list"
             ))),
             checked => {
                 let proof = checked?;
@@ -245,8 +246,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let computed = block_checksum(volume, block, content);
             if computed != stated {
                 let message = format!(
-                    "block {block} of volume {volume} came with checksum {:08x} and content of {:08x}: it was damaged \
-                     on the way, send it again",
+                    "checksum mismatch in block {block} of volume {volume} (expected {:08x}, computed {:08x}): the \
+                     data was corrupted in transit; resend it",
                     stated.0, computed.0
                 );
                 return Err(Failed::new(FailureKind::ChecksumMismatch, message));

@@ -167,7 +167,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let holder = fetch.holder;
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
         if !is_its_own {
-            let reason = "the capability that a fetch is to show is not its client's";
+            let reason =
+                "the access token in the device-to-device copy request does not belong to the requesting client";
             return self.fail(request, FailureKind::Unauthorized, reason);
         }
         if let Err(failed) = self.check_card(&fetch.from).and_then(|()| self.check_source(&fetch)) {
@@ -179,12 +180,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.respond(request, Message::Failed(failed));
         }
         if fetch.from.device() == self.config.device {
-            return self.fail(request, FailureKind::Invalid, "a device fetches nothing from itself");
+            return self.fail(request, FailureKind::Invalid, "a device can't copy blocks from itself");
         }
         let limits = self.config.limits;
         let (own_fetches, own_peers) = self.fetches_of_key(request.conn);
         if self.fetches.len + own_fetches >= limits.fetches {
-            let reason = format!("{} fetches wait here already: send the blocks", self.fetches.len);
+            let reason = format!(
+                "{} device-to-device copies are already pending: the client must send the blocks itself",
+                self.fetches.len
+            );
             return self.fail(request, FailureKind::NotFetched, reason);
         }
         let key = SourceKey {
@@ -198,7 +202,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .map(|(id, _)| *id)
             .or_else(|| has_room.then(|| self.dial(key, &fetch.from))?)
         else {
-            let reason = format!("{} connections to other devices are in use", self.fetches.peers.len());
+            let reason = format!(
+                "too many connections to peer devices: {} are in use",
+                self.fetches.peers.len()
+            );
             return self.fail(request, FailureKind::NotFetched, reason);
         };
         let pending = PendingFetch {
@@ -295,7 +302,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match (peer.stage, envelope.message) {
             (PeerState::Connecting { .. }, Message::Hello(theirs)) => self.handle_peer_hello(id, &theirs),
             (PeerState::Connecting { .. }, Message::Failed(failed)) => {
-                self.drop_peer(id, FailureKind::PeerUnreachable, &format!("it refused: {failed}"));
+                self.drop_peer(
+                    id,
+                    FailureKind::PeerUnreachable,
+                    &format!("the source device rejected the request: {failed}"),
+                );
             }
             (PeerState::Connected, Message::ReadAnswer(response)) => {
                 self.handle_peer_response(id, envelope.correlation, Ok(response))
@@ -306,7 +317,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
             // This notification is meant for the volume's holder, which receives its own copy.
             (PeerState::Connected, Message::Damaged(_)) => {}
             (_, message) => {
-                let reason = format!("it sent {} out of turn", message.name());
+                let reason = format!(
+                    "protocol error: the source device sent an unexpected {} message",
+                    message.name()
+                );
                 self.drop_peer(id, FailureKind::PeerUnreachable, &reason);
             }
         }
@@ -318,14 +332,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let peer = self.fetches.peers.get_mut(&id).expect("the caller has looked");
         let known = peer.waiting.iter().map(|pending| pending.fetch.commit).max();
         let reason = if theirs.cluster != cluster {
-            "it is of another cluster"
+            "the source device belongs to a different cluster"
         } else if theirs.device != peer.key.device {
-            "another device answers there"
+            "a different device responded at the source device's address"
         } else if theirs.version_min > Hello::VERSION || theirs.version_max < Hello::VERSION_MIN {
-            "it speaks no version that this device speaks"
+            "the source device and this device have no protocol version in common"
         } else if theirs.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
             // The holder will notice the restart itself, and compare the source's replica if it lost commits.
-            return self.drop_peer(id, FailureKind::NotFetched, "it was started anew");
+            return self.drop_peer(id, FailureKind::NotFetched, "the source device has restarted");
         } else {
             (peer.stage, peer.idle_since) = (PeerState::Connected, now);
             return self.send_peer_reads();
@@ -374,7 +388,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let fetches = &mut self.fetches;
         let peer = fetches.peers.get_mut(&id).expect("the caller has looked");
         let Some(sent) = peer.sent.remove(&correlation) else {
-            return self.drop_peer(id, FailureKind::PeerUnreachable, "it answered what was not asked");
+            return self.drop_peer(
+                id,
+                FailureKind::PeerUnreachable,
+                "protocol error: the source device sent a response that matches no request",
+            );
         };
         peer.idle_since = now;
         fetches.bytes_in_flight -= sent.bytes;
@@ -404,7 +422,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match copy {
             Ok(copy) if self.config.planted.is(Planted::FetchAckedEarly) => self.write_acked(&request, copy),
             Ok(copy) => self.write_fetched(&request, copy),
-            Err(reason) => self.fail(&request, FailureKind::NotFetched, format!("from {from}: {reason}")),
+            Err(reason) => self.fail(
+                &request,
+                FailureKind::NotFetched,
+                format!("can't copy from device {from}: {reason}"),
+            ),
         }
     }
 
@@ -414,8 +436,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return;
         };
         let (kind, reason) = match peer.stage {
-            PeerState::Connecting { .. } => (FailureKind::PeerUnreachable, "it can't be reached from here"),
-            PeerState::Connected => (FailureKind::NotFetched, "the connection to it is over"),
+            PeerState::Connecting { .. } => (
+                FailureKind::PeerUnreachable,
+                "the source device is unreachable from this node",
+            ),
+            PeerState::Connected => (
+                FailureKind::NotFetched,
+                "the connection to the source device was closed",
+            ),
         };
         let lost = self.fetches.remove(id);
         self.refuse_fetches(lost, kind, reason);
@@ -431,7 +459,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn refuse_fetches(&mut self, fetches: Vec<PendingFetch>, kind: FailureKind, reason: &str) {
         for pending in fetches {
-            let reason = format!("from {}: {reason}", pending.fetch.from.device());
+            let reason = format!("can't copy from device {}: {reason}", pending.fetch.from.device());
             self.fail(&pending.request, kind, reason);
         }
     }
@@ -458,10 +486,18 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let overdue = peer.sent.values().any(|sent| sent.deadline <= now);
             match peer.stage {
                 PeerState::Connecting { until } if until <= now => {
-                    self.drop_peer(id, FailureKind::PeerUnreachable, "it did not answer in time");
+                    self.drop_peer(
+                        id,
+                        FailureKind::PeerUnreachable,
+                        "timed out waiting for the source device to respond",
+                    );
                 }
                 PeerState::Connected if overdue => {
-                    self.drop_peer(id, FailureKind::PeerUnreachable, "it did not answer in time");
+                    self.drop_peer(
+                        id,
+                        FailureKind::PeerUnreachable,
+                        "timed out waiting for the source device to respond",
+                    );
                 }
                 PeerState::Connected if peer.is_idle() => self.drop_peer(id, FailureKind::NotFetched, ""),
                 PeerState::Connecting { .. } | PeerState::Connected => {
@@ -470,7 +506,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     let late: Vec<PendingFetch> = peer.waiting.drain(..count).collect();
                     peer.idle_since = now;
                     self.fetches.len -= late.len();
-                    self.refuse_fetches(late, FailureKind::NotFetched, "too much is being fetched");
+                    self.refuse_fetches(
+                        late,
+                        FailureKind::NotFetched,
+                        "too many device-to-device copies are in progress",
+                    );
                 }
             }
         }
@@ -508,7 +548,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             if seen > pending.request.holder.generation {
                 self.respond(&pending.request, Message::Failed(Failed::fenced(seen)));
             } else {
-                let reason = "its client has begun anew";
+                let reason = "the copy was cancelled, because the client restarted its session with this device";
                 self.fail(&pending.request, FailureKind::NotFetched, reason);
             }
         }

@@ -40,7 +40,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match self.committed_cut(volume, layer) {
             None => Ok(()),
             Some(_) => Err(unauthorized(format!(
-                "layer {layer} of volume {volume} is a snapshot: have its blocks fetched from a member"
+                "layer {layer} of volume {volume} is a snapshot, which clients can't write to: its blocks must be \
+                 copied directly from another replica"
             ))),
         }
     }
@@ -87,7 +88,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         Err(Failed::new(
             FailureKind::NotFetched,
-            format!("{from} is not in sync in group {group}: name another source"),
+            format!("the replica on device {from} is not in sync in group {group}: copy from another replica"),
         ))
     }
 
@@ -143,7 +144,7 @@ pub(super) fn check_version(holder: Holder, block: &BlockState) -> Result<(), Fa
         return Ok(());
     }
     Err(unauthorized(format!(
-        "version {} is of a later attachment: nothing was copied",
+        "block version {} was written by a newer attachment of the volume: nothing was copied",
         block.version
     )))
 }

@@ -515,8 +515,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         connection.last_frame_at = now;
         match (&envelope.message, connection.peer.is_some()) {
             (Message::Hello(_), false) => self.handle_hello(conn, envelope),
-            (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second hello")),
-            (_, false) => self.close(conn, CloseReason::Unexpected("a message before its hello")),
+            (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second handshake")),
+            (_, false) => self.close(conn, CloseReason::Unexpected("a message before its handshake")),
             (Message::Incarnation(shown), true) => self.handle_client_card(conn, (*shown.card).clone()),
             (message, true) if !message.is_request() => {
                 let name = message.name();
@@ -562,7 +562,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 return self.close(conn, CloseReason::Flood);
             }
             let message = format!(
-                "more than {} requests or {} bytes in flight on one connection: wait for answers first",
+                "more than {} requests or {} bytes in flight on one connection: wait for responses before sending more",
                 limits.requests_in_flight, limits.request_bytes_in_flight
             );
             return self.fail(&request, FailureKind::TooManyInFlight, message);

@@ -39,7 +39,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn read_head(&mut self, request: &Request, read: &Read) {
         let group = read.holder.group(read.group);
         if read.layer != Layer::HEAD && self.head(group.volume) < read.layer {
-            let message = format!("the device has not heard of layer {} yet: ask again", read.layer);
+            let message = format!(
+                "the device does not know snapshot layer {} yet: retry the read",
+                read.layer
+            );
             return self.respond(request, Message::Failed(table_mismatch(message)));
         }
         let (task, work) = view_read(group, Layer::HEAD, read.range);
@@ -132,8 +135,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if own.is_some_and(|own| own <= self.store.synced_through(GroupId { volume, index })) {
             return Ok(());
         }
-        let message =
-            format!("this replica of volume {volume} may lack blocks of layer {layer} up to {cut}: ask another one");
+        let message = format!(
+            "this replica of volume {volume} may be missing blocks of snapshot layer {layer} (up to version \
+                 {cut}): read from another replica"
+        );
         Err(Failed::new(FailureKind::NotWhole, message))
     }
 

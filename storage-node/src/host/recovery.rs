@@ -207,7 +207,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn handle_client_card(&mut self, conn: ConnId, card: IncarnationCard) {
         self.note_peer_incarnation(conn, card.incarnation());
         if !self.adopt_card(card) {
-            self.close(conn, CloseReason::Unexpected("a forged incarnation"));
+            self.close(conn, CloseReason::Unexpected("a forged proof of a metadata recovery"));
         }
     }
 
@@ -263,7 +263,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let of = config.origin.incarnation;
         if of > granted.max(self.incarnation()) {
             // The device must adopt an incarnation before it stores anything from it (rule 60).
-            let message = format!("nobody has shown that incarnation {of} exists: send its card first");
+            let message = format!(
+                "this device has no proof of the metadata recovery that started cluster incarnation {of}: the client \
+                 must first send the signed record of it"
+            );
             return Err(Failed::new(FailureKind::Outdated, message));
         }
         let held_of = self
@@ -316,7 +319,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         self.check_not_superseded("descriptor", note.incarnation)?;
         if descriptor.volume() != volume || !descriptor.is_valid(&self.config.roots, self.config.cluster) {
-            let message = format!("this cluster did not sign that descriptor for volume {volume}: attach it anew");
+            let message =
+                format!("the metadata sent for volume {volume} is not signed by this cluster: reattach the volume");
             return Err(unauthorized(message));
         }
         Ok(Some(note))
@@ -336,7 +340,10 @@ fn check_incarnation(what: &str, of: ClusterIncarnation, known: ClusterIncarnati
     if of >= known {
         return Ok(());
     }
-    let message = format!("the {what} is of incarnation {of}, the cluster has {known}: ask its new metadata servers");
+    let message = format!(
+        "the {what} predates a metadata recovery (cluster incarnation {of}, now {known}): get a current one from the \
+         new metadata servers"
+    );
     Err(Failed::new(FailureKind::Outdated, message))
 }
 

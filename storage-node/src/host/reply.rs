@@ -167,17 +167,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
 pub(super) fn failed(error: StoreError) -> Failed {
     let (kind, hint) = match error {
-        StoreError::Opening => (FailureKind::Starting, "ask again soon"),
-        StoreError::NoReplica => (FailureKind::NoReplica, "only a join makes one"),
-        StoreError::UnknownView => (FailureKind::OtherTable, "send the table first"),
-        StoreError::NoSpace => (FailureKind::NoSpace, "discard or delete what is not needed"),
+        StoreError::Opening => (FailureKind::Starting, "retry shortly"),
+        StoreError::NoReplica => (FailureKind::NoReplica, "the device must first be added to the group"),
+        StoreError::UnknownView => (
+            FailureKind::OtherTable,
+            "the client must first send the volume's snapshot list",
+        ),
+        StoreError::NoSpace => (FailureKind::NoSpace, "discard or delete data that is no longer needed"),
         StoreError::Poisoned(_) => (
             FailureKind::DeviceFailed,
-            "its node opens it anew once its disk takes writes again; else replace it",
+            "the node reopens the device once the disk accepts writes again; otherwise replace the disk",
         ),
-        StoreError::Unreadable(_) | StoreError::IndexDamaged => (FailureKind::Unreadable, "another replica has them"),
-        StoreError::Busy | StoreError::Reclaiming => (FailureKind::TooManyInFlight, "ask again later"),
-        StoreError::Invalid(_) => (FailureKind::Invalid, "nothing of it was done"),
+        StoreError::Unreadable(_) | StoreError::IndexDamaged => {
+            (FailureKind::Unreadable, "read the blocks from another replica")
+        }
+        StoreError::Busy | StoreError::Reclaiming => (FailureKind::TooManyInFlight, "retry later"),
+        StoreError::Invalid(_) => (FailureKind::Invalid, "no part of the request was applied"),
     };
     Failed::new(kind, format!("{error}; {hint}"))
 }

@@ -43,7 +43,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         // Without the view table, the device would mistake snapshot blocks for blocks of the head.
         let needs_table = join.config.proof.as_ref().is_some_and(|proof| proof.has_table);
         if needs_table && self.store.table(join.holder.volume).is_none() {
-            return Err(table_mismatch("the volume has a table: send it first"));
+            return Err(table_mismatch(
+                "the device does not have the volume's snapshot list: the client must send it first",
+            ));
         }
         Ok(())
     }
@@ -54,7 +56,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return Ok(());
         }
         Err(unauthorized(format!(
-            "this cluster did not sign that configuration of group {group}: attach the volume anew"
+            "the replica configuration of group {group} is not signed by this cluster: reattach the volume"
         )))
     }
 
@@ -63,7 +65,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn check_chunk(&self, proof: &Proof, group: GroupId, chunk: ChunkIndex) -> Result<(), Failed> {
         match proof.layout.or_else(|| self.stored_layout(group)) {
             Some(layout) if layout.group_of(chunk) != group.index => Err(unauthorized(format!(
-                "chunk {} is not in group {group}: write it to its own group",
+                "chunk {} does not belong to group {group}: send the write to the chunk's own group",
                 chunk.0
             ))),
             // Reject now: otherwise a join could create the replica while this unchecked request is still queued.
@@ -103,7 +105,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             _ if is_known => {}
             _ => {
                 return Err(unauthorized(format!(
-                    "that is not the last signed table of volume {}: attach it anew",
+                    "the snapshot list sent for volume {} is not the latest one signed by the metadata servers: \
+                     reattach the volume",
                     holder.volume
                 )));
             }
@@ -136,7 +139,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         harmed.first().map_or(Ok(()), |group| {
             Err(unauthorized(format!(
-                "group {group} was written above the cut of a new snapshot: delete that snapshot"
+                "a new snapshot is inconsistent: group {group} has writes in it that are newer than the snapshot's \
+                 point in time; delete that snapshot"
             )))
         })
     }
@@ -155,5 +159,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
 }
 
 fn not_a_member() -> Failed {
-    unauthorized("the configuration does not name this device so: ask the metadata servers for the members")
+    unauthorized(
+        "the group's configuration does not list this device in that role: get the current replica set from the \
+         metadata servers",
+    )
 }

@@ -125,13 +125,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .is_some_and(|stamp| stamp.generation == generation);
         if is_awaited || held.is_some_and(|held| held.generation != generation) {
             return Err(table_mismatch(format!(
-                "the device lacks the client's table of volume {volume}: send it"
+                "the device does not have the client's snapshot list for volume {volume}: the client must send it"
             )));
         }
         let held = held.unwrap_or_default().number;
         if number.is_some_and(|number| number != held) && !self.config.planted.is(Planted::CopyAcrossMerge) {
             return Err(table_mismatch(format!(
-                "the device has table {held} of volume {volume}: ask by the last table"
+                "the device has version {held} of the snapshot list of volume {volume}, and the request uses \
+                 another: retry with the latest version"
             )));
         }
         Ok(())
@@ -194,12 +195,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter_map(|(_, it)| it.proof(views.holder).filter(|_| it.is_guest()));
         let is_late = Some(stamp) < newest || later.any(|proof| proof.access == Access::Write);
         if is_late && !self.config.planted.is(Planted::OlderTableTaken) {
-            return Err(table_mismatch("the client has a newer table or a newer connection"));
+            return Err(table_mismatch(
+                "the request is obsolete: the client has since sent a newer snapshot list or opened a newer connection",
+            ));
         }
         match held.filter(|held| held.stamp == stamp) {
             Some(held) if held.table != views.table => {
                 let message = format!(
-                    "another table of volume {volume} has number {}: use a higher one",
+                    "a different snapshot list of volume {volume} already has version {}: use a higher version",
                     stamp.number
                 );
                 Err(Failed::new(FailureKind::Invalid, message))
@@ -219,7 +222,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         for other in refused.into_iter().filter_map(|queued| queued.request) {
             self.respond(
                 &other,
-                Message::Failed(table_mismatch("a newer table has come: ask again")),
+                Message::Failed(table_mismatch(
+                    "the volume's snapshot list changed during the request: retry",
+                )),
             );
         }
         self.tables.awaited.insert(volume, views.stamp());

@@ -132,19 +132,20 @@ impl Device {
         if !has_direct_io {
             tracing::warn!(
                 path = %path.display(),
-                "the file system has no direct I/O (O_DIRECT): using the page cache, which is slower, and flushing each commit"
+                "the file system does not support direct I/O (O_DIRECT): using the page cache, which is slower, and \
+                 flushing each commit"
             );
         }
         if write_cache.by_operator && !write_cache.volatile {
             let found = if write_cache.detected_volatile {
-                "a volatile one"
+                "a volatile cache"
             } else {
                 "none"
             };
             tracing::warn!(
                 path = %path.display(),
-                "the operator says that the device has no volatile write cache ({found} was detected): nothing is flushed, and \
-                 if that is wrong, a power failure loses writes that were acknowledged"
+                "the device is configured as having no volatile write cache (detected: {found}), so writes are never \
+                 flushed; if that setting is wrong, a power failure will lose acknowledged writes"
             );
         }
         Ok(Device {
@@ -208,7 +209,10 @@ impl Device {
                 Ok(params) => {
                     let device = params.device;
                     let incarnation = params.incarnation;
-                    tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
+                    tracing::info!(
+                        path = %self.path.display(), %device, %incarnation, cluster = %params.cluster,
+                        "formatting"
+                    );
                     start_thread(config, self.failures, (file, port), Some(params), None)
                 }
                 Err(error) => Phase::Stopped(Some(error)),
@@ -371,7 +375,7 @@ pub(super) fn check_unique_uuids(devices: &[Device]) -> Result<(), NodeError> {
             let two = device.path.display();
             if identity.device.uuid == other_identity.device.uuid {
                 return Err(NodeError::DuplicateDevice(format!(
-                    "{one} and {two} say to be the same device, {}: one is a copy of the other; take the copy away",
+                    "{one} and {two} have the same device UUID {}: one is a copy of the other; remove the copy",
                     identity.device.uuid
                 )));
             }

@@ -36,7 +36,7 @@ pub enum NodeError {
     #[error("{0}")]
     DuplicateDevice(String),
     /// Listening on an address failed.
-    #[error("can't listen on {address} ({error}): choose another address, or end what uses it")]
+    #[error("can't listen on {address} ({error}): choose another address, or stop the process that uses it")]
     Listen {
         address: SocketAddr,
         #[source]
@@ -46,20 +46,20 @@ pub enum NodeError {
     #[error("{0}")]
     Metrics(#[source] MetricsError),
     /// A device's thread has exited. The node returns this error only if no other device is left.
-    #[error("the device {} is not served any more: {error}", path.display())]
+    #[error("device {} is no longer being served: {error}", path.display())]
     ThreadExited {
         path: PathBuf,
         #[source]
         error: DriverError,
     },
     /// The metadata service refused to register the device. The node logs this and continues.
-    #[error("the metadata servers refuse the device {}: {reason}", path.display())]
+    #[error("the metadata servers rejected device {}: {reason}", path.display())]
     Refused {
         path: PathBuf,
         /// Reason given by the metadata service.
         reason: String,
     },
     /// The operating system failed to provide random bytes or a thread.
-    #[error("the operating system refuses what a node needs: {0}")]
+    #[error("the storage node can't get a required resource from the operating system: {0}")]
     System(#[source] io::Error),
 }

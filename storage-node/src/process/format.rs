@@ -69,10 +69,10 @@ impl FormatPlan {
             Probe::Cairn(superblock) => ExistingContent::Device(superblock.identity),
             Probe::Foreign { description } => ExistingContent::Other { description },
             Probe::Truncated { .. } => ExistingContent::Other {
-                description: "a device of Cairn that has lost its end".to_string(),
+                description: "a truncated Cairn device".to_string(),
             },
             Probe::Damaged { description } => ExistingContent::Other {
-                description: format!("a device of Cairn that is damaged ({description})"),
+                description: format!("a damaged Cairn device ({description})"),
             },
         };
         Ok(FormatPlan {
@@ -149,7 +149,7 @@ impl FormatPlan {
             Ok(_) => Err(NodeError::Store {
                 path,
                 error: OpenError::Damaged {
-                    description: "it does not keep what is written to it".to_string(),
+                    description: "data written to the device does not read back correctly".to_string(),
                 },
             }),
             Err(error) => Err(NodeError::Device { path, error }),

@@ -66,7 +66,7 @@ pub(super) fn check(memory: ByteSize, devices: usize, host: Option<ByteSize>) ->
         format!(" and at most {host} (the memory of this host, or its cgroup's limit)")
     });
     Err(format!(
-        "`memory` is {memory}: write at least {least} ({DEVICE_MEMORY_MIN} for each device){most}"
+        "`memory` is {memory}, but must be at least {least} ({DEVICE_MEMORY_MIN} for each device){most}"
     ))
 }
 

@@ -82,7 +82,8 @@ pub(super) async fn prepare_each(
     for (index, device) in config.devices.iter().enumerate() {
         if !devices.contains_key(&index) && !unusable.contains_key(&index) {
             tracing::error!(
-                "the device {} does not answer; the node serves its other devices, and this one when it does",
+                "device {} is not responding; the node serves its other devices, and will bring this one online when \
+                 it responds",
                 device.path.display()
             );
         }
@@ -139,7 +140,7 @@ async fn wait_for(config: NodeConfig, mut attempts: Attempts, found: mpsc::Sende
 
 fn schedule_retry(config: &NodeConfig, index: usize, error: &NodeError, found: &mpsc::Sender<Device>) {
     let seconds = config.limits.retry_interval.as_secs();
-    tracing::error!("{error}; the node serves its other devices, and tries this one again every {seconds} s");
+    tracing::error!("{error}; the node serves its other devices, and retries this one every {seconds} s");
     let first = config.limits.retry_interval;
     tokio::spawn(retry_open(config.clone(), index, (0, first), found.clone()));
 }
@@ -158,7 +159,7 @@ pub(super) fn schedule_reopen(config: &NodeConfig, device: &Device, found: &mpsc
         false => backoff(config, failures),
     };
     let seconds = first.as_secs();
-    tracing::warn!(path = %device.path.display(), "the device is tried again in {seconds} s");
+    tracing::warn!(path = %device.path.display(), "will try to reopen the device in {seconds} s");
     tokio::spawn(retry_open(
         config.clone(),
         device.index,
@@ -206,7 +207,7 @@ async fn retry_open(
             }
             Ok(Err(error)) if error.to_string() != last_logged => {
                 last_logged = error.to_string();
-                tracing::warn!("{last_logged}; it is tried again every {} s", rest.as_secs());
+                tracing::warn!("{last_logged}; retrying every {} s", rest.as_secs());
             }
             _ => {}
         }

@@ -32,11 +32,11 @@ pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError>
         let path = &device.path;
         let refuse = |why| Err(NodeError::Config(format!("the device {} {why}", path.display())));
         if find(&new.devices[..index], path).is_some() {
-            return refuse("is listed twice: take one entry out");
+            return refuse("is listed twice in the configuration: remove one entry");
         }
         let can_be_made = || device.create_size.is_some() && path.parent().is_some_and(Path::exists);
         if find(&old.devices, path).is_none() && !path.exists() && !can_be_made() {
-            return refuse("does not exist: correct its path, or take it out");
+            return refuse("does not exist: correct its path, or remove it from the configuration");
         }
     }
     Ok(())
@@ -89,9 +89,15 @@ impl Node {
             let path = own.path.display();
             match find(wanted, &own.path) {
                 Some(device) if device.volatile_cache == own.volatile_cache => {}
-                Some(_) => tracing::warn!(%path, "a restart is needed for: write_cache"),
+                Some(_) => tracing::warn!(
+                    %path,
+                    "the device's changed `write_cache` setting takes effect only after the node is restarted"
+                ),
                 None => {
-                    tracing::warn!(%path, "the device is taken out: replicas that it still has count as down");
+                    tracing::warn!(
+                        %path,
+                        "device removed from the node's configuration; any replicas still on it are treated as down"
+                    );
                     // Dropping the device makes its thread finish the requests in flight and close it.
                     self.devices.retain(|device| device.index != place);
                     self.changes.vacant.insert(place);
@@ -108,7 +114,7 @@ impl Node {
             .map(|place| self.config.devices[*place].clone())
             .collect();
         for device in wanted.iter().filter(|device| find(&own, &device.path).is_none()) {
-            tracing::info!(path = %device.path.display(), "the device is added");
+            tracing::info!(path = %device.path.display(), "device added to the node");
             match self.changes.vacant.pop_first() {
                 Some(place) => self.config.devices[place] = device.clone(),
                 None => self.config.devices.push(device.clone()),

@@ -307,37 +307,37 @@ pub enum StoreReply {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The store is not open (yet): see `Store::state`.
-    #[error("the store is not open yet")]
+    #[error("the device is still starting up")]
     Opening,
     /// This device has no replica of the group.
     #[error("the device has no replica of the group")]
     NoReplica,
     /// The request names a view (snapshot or writable head) that this device does not know for the volume, or carries a
     /// version outside the range of versions that belongs to that view.
-    #[error("the request does not fit the device's table of views")]
+    #[error("the request refers to a snapshot state of the volume that the device does not have")]
     UnknownView,
     /// The device is full.
-    #[error("the device is full: free space on it, or add devices")]
+    #[error("the device is full: free up space on it, or add devices")]
     NoSpace,
     /// The store has stopped acknowledging after a failed write or flush, until it is reopened.
-    #[error("the store stopped after a failed write: {0}")]
+    #[error("the device was taken offline after a failed write: {0}")]
     Poisoned(DiskError),
     /// The index entries of the requested blocks cannot be read from the device. Other blocks may still be readable.
     #[error("the blocks can't be read: {0}")]
     Unreadable(DiskError),
     /// The on-disk index of the requested blocks is damaged. They can be neither read nor written until the replica is
     /// dropped and recreated.
-    #[error("the index of these blocks is damaged: rebuild this replica")]
+    #[error("the device's index for these blocks is damaged: rebuild this replica")]
     IndexDamaged,
     /// More requests are queued than the limits allow.
     #[error("too many requests are queued")]
     Busy,
     /// The space of the group's dropped replica is still being reclaimed. A new replica can be created once that has
     /// finished.
-    #[error("the space of the group's old replica is still being given back")]
+    #[error("the space of the group's previous replica on this device is still being reclaimed")]
     Reclaiming,
     /// The request is malformed or exceeds a limit, which indicates a bug in the caller or a peer.
-    #[error("the request is not valid: {0}")]
+    #[error("invalid request: {0}")]
     Invalid(&'static str),
 }
 

@@ -224,7 +224,7 @@ impl Store {
             Inner::Running(engine) => match (engine.cx.io.failed(), engine.is_open()) {
                 (Some(error), true) => StoreState::Poisoned(error),
                 (Some(error), false) => StoreState::Refused(OpenError::Device {
-                    operation: "writing the batch that ends recovery",
+                    operation: "writing the final log entry of crash recovery",
                     error,
                 }),
                 (None, true) => StoreState::Open,

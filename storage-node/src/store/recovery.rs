@@ -330,7 +330,7 @@ impl Recovery {
         let last = Superblock::copies(identity.blocks)[2];
         if last == probe_places(self.geometry)[PROBE_BLOCKS as usize] {
             self.check_copy(&superblock, 2, &blocks[PROBE_BLOCKS as usize]);
-            return self.try_checkpoint("no checkpoint header is valid");
+            return self.try_checkpoint("no valid checkpoint header was found");
         }
         // The device has grown since it was formatted.
         self.phase = Phase::LastCopy(superblock);
@@ -341,7 +341,7 @@ impl Recovery {
     fn handle_last_copy(&mut self, superblock: &Superblock, results: Vec<BlockRead>) -> Result<(), OpenError> {
         let block = results.into_iter().flatten().next();
         self.check_copy(superblock, 2, &block.unwrap_or_default());
-        self.try_checkpoint("no checkpoint header is valid")
+        self.try_checkpoint("no valid checkpoint header was found")
     }
 
     fn check_copy(&mut self, found: &Superblock, copy: u8, block: &[u8]) {
@@ -399,13 +399,13 @@ impl Recovery {
                 .ok()
                 .and_then(|block| decode_block(&block, header.root_id(), index, end).ok());
             let Some(block) = block else {
-                return self.try_checkpoint("a block of the checkpoint's directory can't be read");
+                return self.try_checkpoint("a block of the checkpoint's index directory is unreadable");
             };
             self.progress.metadata_blocks += 1;
             self.loaded.directory.push(place);
             self.loaded.metadata.push(place);
             if !block.entries.into_iter().all(|entry| self.loaded.add(entry)) {
-                return self.try_checkpoint("an entry of the checkpoint's directory is not allowed");
+                return self.try_checkpoint("the checkpoint's index directory has an invalid entry");
             }
             if block.next != 0 && index + 1 < header.directory_blocks {
                 self.phase = Phase::Directory;
@@ -420,11 +420,12 @@ impl Recovery {
             && found.leaves == header.leaves
             && found.map.journal.blocks().len() as u64 == header.map_blocks;
         if !complete {
-            return self.try_checkpoint("the checkpoint's directory is not complete");
+            return self.try_checkpoint("the checkpoint's index directory is incomplete");
         }
         if !found.index.counts_are_consistent() {
-            return self
-                .try_checkpoint("the checkpoint's directory counts blocks of layers that their replica does not have");
+            return self.try_checkpoint(
+                "the checkpoint's index directory counts blocks in snapshot layers that the replica does not have",
+            );
         }
         self.read_journal(0)
     }
@@ -473,7 +474,9 @@ impl Recovery {
         };
         let Some(space) = SpaceMap::new(found, &self.limits) else {
             return Outcome::Refused(OpenError::Damaged {
-                description: format!("where its log goes on ({ahead:?}) something else stands"),
+                description: format!(
+                    "the blocks reserved for the write-ahead log ({ahead:?}) are allocated to other data"
+                ),
             });
         };
         let mut io = std::mem::take(&mut self.io);
@@ -567,13 +570,16 @@ impl ReplayState {
         if let Some(group) = effects.miscounted {
             return Err(OpenError::Damaged {
                 description: format!(
-                    "commit {} of its log takes more blocks from {group} than it has",
+                    "commit {} in the write-ahead log frees more blocks than group {group} has",
                     header.seq
                 ),
             });
         }
         self.account(effects).map_err(|place| OpenError::Damaged {
-            description: format!("commit {} of its log counts block {place} twice", header.seq),
+            description: format!(
+                "commit {} in the write-ahead log counts block {place} twice",
+                header.seq
+            ),
         })
     }
 

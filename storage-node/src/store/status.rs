@@ -35,11 +35,12 @@ pub struct OpenExpectation {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// The device is blank or only partly formatted, and must be formatted first.
-    #[error("the device is blank: format it before it is opened")]
+    #[error("the device is not formatted: format it first")]
     Blank,
     /// The device holds non-Cairn data.
     #[error(
-        "the device holds {description}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
+        "the device is not a Cairn device, and contains {description}: check the path; to erase and use it anyway, \
+         run `cairn device format`"
     )]
     Foreign {
         /// Human-readable description of the detected content.
@@ -47,8 +48,8 @@ pub enum OpenError {
     },
     /// The device is smaller than when it was formatted.
     #[error(
-        "the device has {found} blocks of 4096 bytes, but was formatted with {expected}: its end is missing; \
-                 restore its size, or replace the device"
+        "the device has shrunk: it has {found} blocks of 4096 bytes, but was formatted with {expected}; restore its \
+         size, or replace the device"
     )]
     Truncated {
         /// Size of the device in blocks when it was formatted.
@@ -57,7 +58,7 @@ pub enum OpenError {
         found: u64,
     },
     /// Metadata that is essential for opening the device is damaged or cannot be decoded.
-    #[error("the device is damaged: {description}; its other replicas are on other devices: replace it")]
+    #[error("the device is damaged: {description}; replace it (other devices hold the other replicas of its data)")]
     Damaged {
         /// Human-readable description of the damage.
         description: String,
@@ -67,8 +68,8 @@ pub enum OpenError {
     Level(#[from] LevelError),
     /// The device belongs to a different cluster than expected.
     #[error(
-        "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \
-                 path; if the metadata was lost, use the old credential and `cairn meta recover`"
+        "the device belongs to cluster {found}, but the credential to cluster {expected}: check which disk is at \
+         this path; if the cluster's metadata was lost, use the old credential and run `cairn meta recover`"
     )]
     OtherCluster {
         /// Cluster that the caller expected.
@@ -77,7 +78,7 @@ pub enum OpenError {
         found: ClusterId,
     },
     /// The device has a different UUID than expected.
-    #[error("the device is {found}, expected is {expected}: check which disk stands at this path")]
+    #[error("found device {found}, but expected device {expected}: check which disk is at this path")]
     OtherDevice {
         /// UUID that the caller expected.
         expected: DeviceUuid,
@@ -86,9 +87,9 @@ pub enum OpenError {
     },
     /// A block of the log cannot be read, and it may contain acknowledged writes.
     #[error(
-        "{error}, while reading block {place} of the device, where its log goes on: acknowledged writes may stand \
-                 there, so it is not opened without it; check the disk and its cable, or replace it: its other replicas are \
-                 on other devices"
+        "can't read block {place} of the device's write-ahead log ({error}): the block may hold acknowledged writes, \
+         so the device is not opened; check the disk and its cable, or replace it (other devices hold the other \
+         replicas of its data)"
     )]
     LogUnreadable {
         /// Number of the unreadable device block.
@@ -98,9 +99,9 @@ pub enum OpenError {
     },
     /// An acknowledged commit is missing from the log, as proven by the presence of a later one.
     #[error(
-        "the device is damaged: commit {commit} of its log should stand at block {place} and does not, though \
-                 commit {seen} after it was written: acknowledged writes can't be read here any more; their other copies \
-                 are on other devices: format it anew (cairn device format), or replace it, and it is filled from them"
+        "the device is damaged: commit {commit} is missing from its write-ahead log at block {place}, although the \
+         later commit {seen} exists, so acknowledged writes are lost on this device; reformat it (cairn device \
+         format) or replace it, and its data is rebuilt from the replicas on other devices"
     )]
     LogDamaged {
         /// Device block at which the missing commit's record should be.
@@ -120,7 +121,7 @@ pub enum OpenError {
     },
     /// The device's size is outside the supported range.
     #[error(
-        "the device has {blocks} blocks of 4096 bytes: it must have between {} and {}",
+        "unsupported device size: {blocks} blocks of 4096 bytes; it must have between {} and {} blocks",
         crate::store::limits::DEVICE_BLOCKS_MIN,
         crate::store::limits::DEVICE_BLOCKS_MAX
     )]
@@ -167,16 +168,16 @@ impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} of {} blocks of its checkpoint read, {} batches of its log replayed",
+            "{} of {} checkpoint blocks read, {} write-ahead log batches replayed",
             self.metadata_blocks, self.metadata_blocks_total, self.batches
         )?;
         if let Some((place, error)) = self.waits_for {
-            write!(f, ", block {place}, a part of its index, is read again ({error})")?;
+            write!(f, ", retrying the read of index block {place} ({error})")?;
         }
         if self.index_pages_total > 0 {
             write!(
                 f,
-                ", {} of {} index pages read to find blocks that nobody needs",
+                ", {} of {} index pages scanned for orphaned blocks",
                 self.index_pages, self.index_pages_total
             )?;
         }
@@ -205,14 +206,14 @@ impl LostParts {
 
 impl fmt::Display for LostParts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} pages and leaves of the index are lost:", self.count)?;
+        write!(f, "{} pages of the device's block index are lost:", self.count)?;
         for (place, error) in &self.noted {
             match error {
                 Some(error) => write!(f, " block {place} can't be read ({error});")?,
-                None => write!(f, " block {place} is not what was written;")?,
+                None => write!(f, " block {place} is corrupt;")?,
             }
         }
-        f.write_str(" their blocks are refused until the replica was made anew from others")
+        f.write_str(" requests for the affected blocks fail until the replica is rebuilt from other replicas")
     }
 }
 

@@ -71,7 +71,7 @@ impl<'a> VolumeAdapter<'a> {
             Ok(Err(error)) => (Code::JobFailed, error.to_string()),
             Err(_) => (
                 Code::JobFailed,
-                "too few replicas answer: `cairn status` shows who is missing".to_string(),
+                "too few replicas of the volume are responding: run `cairn status` to see which devices are down".to_string(),
             ),
         };
         Err(self.fail(JobError::new(code, format!("`{}`: {why}", self.volume.name()))))

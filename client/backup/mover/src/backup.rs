@@ -34,7 +34,8 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
     if done.compared && job.order.volume_id != 0 {
         append_note(
             report,
-            "no bookmark of the last backup was usable, so the whole volume was compared",
+            "no usable bookmark (change-tracking point) from the last backup, so the entire volume was read and \
+             compared",
         );
     }
     Ok(())
@@ -46,7 +47,7 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
     let volume = meta.get_volume(VolumeSelector::id(order.volume_id).into()).await?;
     let (snapshot, opened) = open_snapshot(job).await?;
     if let Some(why) = &snapshot.freeze_failure {
-        append_note(report, format_args!("warning: the guest was not frozen: {why}"));
+        append_note(report, format_args!("warning: the guest's file systems were not frozen: {why}"));
     }
     let info = VolumeInfo {
         size_bytes: snapshot.size_bytes,
@@ -148,7 +149,8 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
     let (_, opened) = open_snapshot(job).await?;
     let disk = VolumeAdapter::new(&job.mover.meta, &opened);
     if !disk.has_base(since).await.map_err(|error| disk.root_cause(error))? {
-        let message = format!("`{volume}` has no usable bookmark of `{name}`: make a backup, and verify that one");
+        let message = format!("can't compare volume `{volume}` with backup `{name}`, because it has no usable bookmark \
+             (change-tracking point) for it: create a new backup and verify that one");
         return Err(JobError::new(Code::MarkUnusable, message));
     }
     let compared = reader.compare(&disk, Some(since), &job.progress).await;
@@ -159,7 +161,7 @@ pub(crate) async fn compare(job: &Job, store: &Store, report: &mut FinishJobRequ
     if differing.bytes == 0 {
         return Ok(());
     }
-    let message = format!("{volume}@{name} differs from its volume at {differing}: make a backup with --full");
+    let message = format!("backup {volume}@{name} differs from the volume ({differing}): create a new backup with --full");
     add_damage(&mut report.damage, catalog.series, volume, &message);
     Err(JobError::new(Code::BackupDamaged, message))
 }
@@ -173,7 +175,7 @@ async fn open_snapshot(job: &Job) -> Result<(admin::Snapshot, Volume), JobError>
     let gone = || {
         JobError::new(
             Code::SnapshotNotFound,
-            "the snapshot of this job was deleted: begin it again",
+            "the snapshot that this job was reading was deleted: start the job again",
         )
     };
     let snapshot = found.ok_or_else(gone)?;
@@ -182,7 +184,7 @@ async fn open_snapshot(job: &Job) -> Result<(admin::Snapshot, Volume), JobError>
     if opened.id() != (VolumeId(id), Some(Layer(layer))) {
         return Err(JobError::new(
             Code::Busy,
-            format!("another snapshot has just got the name {name}"),
+            format!("snapshot {name} was just replaced by another snapshot with the same name"),
         ));
     }
     Ok((snapshot, opened))

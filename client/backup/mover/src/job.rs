@@ -53,7 +53,7 @@ impl Job {
             ..
         } = &self.order;
         let kind = format!("{:?}", self.order.kind()).to_lowercase();
-        tracing::info!(job = id, store, volume, backup, "{kind} begins");
+        tracing::info!(job = id, store, volume, backup, "{kind} job started");
         let stopped = async {
             let _ = unwanted.await;
             while self.is_reporting.get() {
@@ -99,7 +99,7 @@ impl Job {
                     .for_each(|place| place.close());
                 report.failure = Some(fault.into());
                 if let Err(refusal) = self.send(&report).await {
-                    tracing::warn!(job = self.order.id, "can't report the failure: {}", refusal.message);
+                    tracing::warn!(job = self.order.id, "can't report the job's failure to the metadata servers: {}", refusal.message);
                     sleep(ATTEMPT_PAUSE).await;
                 }
                 return "failed";
@@ -133,7 +133,7 @@ impl Job {
             JobKind::Unspecified => {
                 return Err(JobError::new(
                     Code::JobFailed,
-                    "this job needs a newer mover: upgrade it",
+                    "this job requires a newer version of the mover (backup service): upgrade the mover",
                 ));
             }
         }
@@ -222,7 +222,7 @@ async fn catch_panic(attempt: impl Future<Output = Result<(), JobError>>) -> Res
     let bug = |_| {
         Poll::Ready(Err(JobError::new(
             Code::JobFailed,
-            "the mover has a bug: report it, with its log",
+            "internal error in the mover (backup service): report this bug, and include the mover's log",
         )))
     };
     std::future::poll_fn(|cx| catch_unwind(AssertUnwindSafe(|| attempt.as_mut().poll(cx))).unwrap_or_else(bug)).await

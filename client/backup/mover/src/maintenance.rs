@@ -156,7 +156,7 @@ pub async fn sweep(
                 Ok(swept) => {
                     report.result.get_or_insert_default().store_bytes += swept.deleted_bytes;
                     if let Some(why) = swept.skipped {
-                        append_note(report, format_args!("series {} was left alone: {why}", series.id));
+                        append_note(report, format_args!("skipped backup series {}: {why}", series.id));
                     }
                     record_damage(store, series, &swept.damage, report).await;
                     if let Some(first) = swept.damage.first() {
@@ -209,7 +209,7 @@ async fn record_damage(store: &Store, series: Series, damage: &[Damage], report:
     if let Err(error) = store.record_damage(series, damage).await {
         append_note(
             report,
-            format_args!("back `{volume}` up with --full, because the damage can't be noted: {error}"),
+            format_args!("can't record the damage in the store, so back up `{volume}` with --full: {error}"),
         );
     }
 }
@@ -247,7 +247,7 @@ pub(crate) fn parse<T: FromStr>(id: &str) -> Result<T> {
     id.parse().map_err(|_| {
         Error::new(
             ErrorKind::Usage,
-            format!("`{id}` is no id: see `cairn backup list --json`"),
+            format!("`{id}` is not a valid id: see `cairn backup list --json`"),
         )
     })
 }
@@ -264,6 +264,6 @@ pub(crate) fn with_last_run(order: &MoverJob, id: SeriesId) -> Series {
 }
 
 pub(crate) async fn catalog_of(store: &Store, series: Series) -> Result<Catalog> {
-    let missing = || Error::new(ErrorKind::NotFound, format!("series {} has no backup", series.id));
+    let missing = || Error::new(ErrorKind::NotFound, format!("backup series {} contains no backups", series.id));
     store.catalog(series).await?.ok_or_else(missing)
 }

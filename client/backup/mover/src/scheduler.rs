@@ -46,7 +46,7 @@ impl Mover {
             Ok(maintenance::list(&store, query).await?)
         });
         let late = format!(
-            "store `{}` does not answer: see the log of mover {}",
+            "backup store `{}` is not responding: see the log of mover {}",
             query.store, self.name
         );
         let listed = listed.await.unwrap_or(Err(JobError::new(Code::StoreUnreachable, late)));
@@ -56,7 +56,7 @@ impl Mover {
         });
         response.id = query.id;
         if let Err(error) = self.meta.answer_query(response).await {
-            tracing::warn!("can't send a list of backups: {error}");
+            tracing::warn!("can't send the backup list to the metadata servers: {error}");
         }
     }
 }
@@ -92,7 +92,7 @@ impl JobScheduler {
                 }
                 Err(error) => {
                     if complaint.replace(error.code) != Some(error.code) {
-                        tracing::warn!("can't ask for jobs: {error}");
+                        tracing::warn!("can't fetch jobs from the metadata servers: {error}");
                     }
                     sleep(CALL_PAUSE).await;
                 }

@@ -58,7 +58,7 @@ impl Stores {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Arc<StoreEntry>, JobError> {
-        let message = || format!("the mover has no store `{name}` any more: add [stores.{name}] to its configuration");
+        let message = || format!("backup store `{name}` is no longer configured on the mover: add [stores.{name}] to its configuration");
         lock(&self.0)
             .get(name)
             .cloned()
@@ -138,8 +138,8 @@ impl StoreEntry {
         let name = &self.name;
         let found = store.id();
         let message = format!(
-            "store `{name}` has the id {found}, and the cluster knows {id}: check the URL, and whether it is mounted. \
-             If the new store is meant, run `cairn store forget {name}`"
+            "backup store `{name}` has id {found}, but the cluster expects {id}: check the URL, and that the store \
+             is mounted. If you replaced the store on purpose, run `cairn store forget {name}`"
         );
         Err(JobError::new(Code::StoreMissing, message))
     }

@@ -99,7 +99,7 @@ impl Store {
                 });
             }
             if catalog.unfinished.map(|now| now.cursor) <= committed.map(|before| before.cursor) {
-                return Err(unsuitable_store("does not return what was just put"));
+                return Err(unsuitable_store("does not return an object that was just written"));
             }
             committed = catalog.unfinished;
         }
@@ -112,7 +112,7 @@ impl BackupRequest {
             owner, label, volume, ..
         } = self;
         if volume.size_bytes > VOLUME_BYTES_MAX || volume.settings.len() > SETTINGS_MAX {
-            let what = format!("a backup holds at most {VOLUME_BYTES_MAX} bytes and {SETTINGS_MAX} settings");
+            let what = format!("a backup supports at most {VOLUME_BYTES_MAX} bytes of volume size and {SETTINGS_MAX} volume settings");
             return Err(Error::new(ErrorKind::Usage, what));
         }
         check_texts(volume.settings.keys().chain(volume.settings.values()))?;
@@ -162,7 +162,8 @@ impl Job<'_> {
         let is_owner = parent.is_none() || (*cluster, *volume) == (request.owner.cluster, request.owner.volume);
         if !is_owner && !self.folder.store.has_bug(Planted::OwnerNotChecked) {
             let what = format!(
-                "volume {name} of cluster {cluster} has taken over series {}",
+                "volume {name} of cluster {cluster} has taken over backup series {}, so this volume can't add \
+                 backups to it",
                 catalog.series
             );
             return Err(Error::with_code(ErrorKind::TakenOver, what)

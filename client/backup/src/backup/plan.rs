@@ -214,7 +214,7 @@ fn crowded_packs(page: &Page) -> BTreeSet<BlockLocation> {
 pub(super) fn inconsistent_map(error: FormatError) -> Error {
     Error::new(
         ErrorKind::Damaged,
-        format!("a map of the last backup is wrong: {error}"),
+        format!("a block map of the last backup is inconsistent: {error}"),
     )
     .hint("Back up with `--full`.")
 }

@@ -21,15 +21,15 @@ pub(crate) const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The way in which a stored object is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum FormatError {
-    #[error("it is missing")]
+    #[error("the object is missing")]
     Missing,
-    #[error("it has {found} bytes instead of {expected}")]
+    #[error("the object has {found} bytes instead of {expected}")]
     Length { found: u64, expected: u64 },
-    #[error("its end was cut or changed")]
+    #[error("the object's trailer is truncated or modified")]
     Trailer,
-    #[error("it claims format {0}")]
+    #[error("the object has the unexpected format version {0}")]
     Format(u32),
-    #[error("its part at byte {0} was changed, cut or swapped")]
+    #[error("the object's section at byte {0} was modified, truncated or swapped")]
     Part(u32),
     #[error(transparent)]
     Content(#[from] DecodeError),

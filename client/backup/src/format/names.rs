@@ -59,7 +59,7 @@ impl FromStr for SeriesId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<SeriesId> {
-        parse_canonical(text, "id of a series", || {
+        parse_canonical(text, "backup series id", || {
             let (cluster, volume) = text.rsplit_once('-')?;
             Some(SeriesId {
                 cluster: cluster.parse().ok()?,
@@ -105,7 +105,7 @@ impl FromStr for RunId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<RunId> {
-        parse_canonical(text, "id of a run", || {
+        parse_canonical(text, "backup run id", || {
             let (number, random) = text.split_once('-')?;
             Some(RunId {
                 number: number.parse().ok().filter(|number| *number <= RUN_NUMBER_MAX)?,
@@ -191,5 +191,5 @@ impl Record for ObjectId {
 
 fn parse_canonical<T: fmt::Display>(text: &str, what: &str, parse: impl FnOnce() -> Option<T>) -> Result<T> {
     let id = parse().filter(|id| id.to_string() == text);
-    id.ok_or_else(|| Error::new(ErrorKind::Usage, format!("`{text}` is no {what}")))
+    id.ok_or_else(|| Error::new(ErrorKind::Usage, format!("`{text}` is not a valid {what}")))
 }

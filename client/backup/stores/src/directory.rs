@@ -136,7 +136,7 @@ impl ObjectStore for Directory {
             }
             last = next;
         }
-        Err(failed(&self.root, format!("no two listings of `{prefix}` agree")).hint("Try again."))
+        Err(failed(&self.root, format!("the contents of `{prefix}` kept changing while being listed")).hint("Try again."))
     }
 
     async fn folders(&self) -> Result<Vec<String>> {
@@ -199,19 +199,19 @@ async fn delete_leftovers_in(folder: &std::path::Path, below: &mut Vec<PathBuf>)
 fn missing(root: &std::path::Path) -> Error {
     Error::new(
         ErrorKind::StoreMissing,
-        format!("there is no store at file://{} (store-missing)", root.display()),
+        format!("no backup store found at file://{} (store-missing)", root.display()),
     )
-    .hint("Check the URL, and whether it is mounted. `cairn store init` makes a new store.")
+    .hint("Check the URL, and that the directory is mounted. To create a new store, run `cairn store init`.")
 }
 
 fn failed(root: &std::path::Path, error: impl Display) -> Error {
     Error::new(
         ErrorKind::Failed,
-        format!("can't use file://{}: {error}", root.display()),
+        format!("can't access the backup store at file://{}: {error}", root.display()),
     )
     .hint(
-        "Check that it is mounted and has space, and that this user may write there. \
-         The unit cairn-mover also needs it in `ReadWritePaths`.",
+        "Check that the directory is mounted, has free space and is writable by this user. It must also be listed in \
+         `ReadWritePaths` of the cairn-mover systemd unit.",
     )
 }
 

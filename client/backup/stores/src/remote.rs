@@ -146,8 +146,8 @@ async fn check_never_used(objects: &dyn ObjectStore) -> Result<()> {
     };
     if objects.get(MARKER, 0..1).await?.is_none() && oldest.get(MARKER, 0..1).await?.is_some() {
         return Err(
-            Error::new(ErrorKind::Exists, "the bucket keeps the versions of a deleted store")
-                .hint("`--as-of` reads its backups. Choose another prefix for a new store."),
+            Error::new(ErrorKind::Exists, "the bucket still contains object versions of a deleted backup store")
+                .hint("Use `--as-of` to read the deleted store's backups. For a new store, choose another prefix."),
         );
     }
     Ok(())

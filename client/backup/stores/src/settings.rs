@@ -60,20 +60,21 @@ impl Settings {
     pub(crate) fn location(&self) -> Result<StoreLocation> {
         let wrong = |what: &str| Err(Error::new(ErrorKind::Usage, what));
         if self.rate.is_some_and(|rate| rate < RATE_MIN) {
-            return wrong("`rate` must be at least 16KiB: leave it out for no limit");
+            return wrong("`rate` must be at least 16KiB: omit it for no limit");
         }
         if self.lock.is_some_and(|lock| lock.is_zero() || lock > LOCK_MAX) {
-            return wrong("`lock` must be above zero, and at most ten years");
+            return wrong("`lock` must be greater than zero and at most ten years");
         }
         if let Some(path) = directory(&self.url) {
             return match self.lock {
-                Some(_) => wrong("a directory can't lock its files: remove `lock`, or use a bucket"),
+                Some(_) => wrong("a directory store does not support object lock: remove `lock`, or use an S3 bucket"),
                 None => Ok(StoreLocation::Directory(path)),
             };
         }
         let path = self.url.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
         if !path.split('/').all(is_plain) {
-            return wrong("the URL must be file:///PATH, or s3://BUCKET/PREFIX of letters, digits and . _ - /");
+            return wrong("the URL must be file:///PATH or s3://BUCKET/PREFIX (BUCKET and PREFIX may contain letters, \
+                 digits and . _ - /)");
         }
         let region = self.region.as_deref().unwrap_or("us-east-1");
         if !is_plain(region) {

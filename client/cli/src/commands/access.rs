@@ -25,72 +25,72 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum AccessCommand {
-    /// Create a credential for a host, a person, a tool or a guest
+    /// Create a credential for a host, user, tool or guest VM
     Create(CreateAccess),
     /// List all credentials
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn access list")]
     List,
-    /// Give a credential a new key, without a pause for its owner
+    /// Issue a new key for a credential, without interrupting its owner
     Rotate(RotateAccess),
-    /// Shut the owner of a credential out, at once
+    /// Revoke a credential, with immediate effect
     Revoke(RevokeAccess),
-    /// Replace the cluster key and the root, while the cluster runs
+    /// Rotate the cluster key and the root certificate without downtime
     RotateRoot(super::root::RotateRoot),
-    /// Bring your own credential file up to date, while the root is replaced
+    /// Update your own credential file during a root certificate rotation
     #[command(after_help = "Example:\n  cairn access refresh")]
     Refresh,
-    /// Give a credential its rights back, after a recovery of the metadata; needs the cluster key
+    /// Restore a credential's permissions after a metadata recovery; requires the cluster key
     #[command(after_help = "Example:\n  cairn access confirm anna")]
     Confirm {
-        /// Which credential
+        /// Credential name
         name: String,
     },
-    /// Print the certificate of the cluster's root, for Prometheus and curl
+    /// Print the cluster's root CA certificate, for example for Prometheus or curl
     #[command(after_help = "Example:\n  cairn access ca > cairn-ca.pem")]
     Ca,
-    /// Let another host serve a device, after the disk was moved there
+    /// Reassign a device to another host, after the disk has been moved there
     AssignDevice(AssignDevice),
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Roles:
-  operator     everything but running servers
-  observer     sees the cluster, but no data
+  operator     full access, except running servers
+  observer     read-only access to cluster state, but not to volume data
   provisioner  creates, resizes and deletes volumes
   hypervisor   reads and writes volumes: runs `cairn serve export`
-  backup       takes and reads snapshots, and makes backups
-  mover        copies all volumes to stores, and restores them
+  backup       takes and reads snapshots, and creates backups
+  mover        backs up any volume to backup stores, and restores it
   node         runs `cairn serve node`
-  meta         runs `cairn serve meta`; the file gets the cluster key, and with it all rights
-  guest        opens the volumes of --volume over NBD with TLS
+  meta         runs `cairn serve meta`; the file contains the cluster key, which grants full access
+  guest        opens the volumes given with --volume over NBD with TLS
 
 Examples:
   cairn access create host-4 --role node,hypervisor > host-4.cairn
   cairn access create csi --role provisioner --tenant shop --expires 90d --out csi.cairn
   cairn access create vm1-guest --role guest --volume vm1 --pem /etc/pki/vm1 --group kvm")]
 pub(crate) struct CreateAccess {
-    /// Its name: letters, digits, `-`, `_` and `.`, up to 64
+    /// Credential name: up to 64 letters, digits, `-`, `_` and `.`
     pub(crate) name: String,
-    /// What its owner may do; separate several by commas
+    /// Roles to grant, separated by commas
     #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', required = true)]
     pub(crate) roles: Vec<Role>,
-    /// Only the volumes of this tenant; may be repeated [default: all volumes]
+    /// Restrict access to the volumes of this tenant; may be repeated [default: all volumes]
     #[arg(long = "tenant", value_name = "NAME")]
     pub(crate) tenants: Vec<String>,
-    /// A volume that the guest may open; may be repeated
+    /// Volume that a credential with role guest is permitted to open; may be repeated
     #[arg(long = "volume", value_name = "NAME")]
     pub(crate) volumes: Vec<String>,
-    /// A DNS name or IP address under which NBD clients reach this host; may be repeated
+    /// DNS name or IP address that NBD clients use to reach this host; may be repeated
     #[arg(long = "host", value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
-    /// When it ends, as 90d; not for the roles meta, node and hypervisor [default: never]
+    /// Validity period, such as 90d; not allowed for the roles meta, node and hypervisor [default: no expiry]
     #[arg(long, value_name = "TIME")]
     pub(crate) expires: Option<Span>,
-    /// Revoke the credential that has this name already, at once
+    /// If a credential with this name already exists, revoke it immediately and replace it
     #[arg(long)]
     pub(crate) replace: bool,
-    /// Replace it even if a volume stops without its devices
+    /// Replace the credential even if losing its owner's devices makes a volume unavailable
     #[arg(long, requires = "replace")]
     pub(crate) force: bool,
     #[command(flatten)]
@@ -103,32 +103,34 @@ pub(crate) struct Destination {
     /// Write the credential to this file [default: standard output]
     #[arg(long, value_name = "FILE", conflicts_with = "pem")]
     pub(crate) out: Option<PathBuf>,
-    /// Write ca-cert.pem, client-cert.pem and client-key.pem to this directory instead, for QEMU and libnbd
+    /// Instead of a credential file, write ca-cert.pem, client-cert.pem and client-key.pem to this directory, for QEMU
+    /// and libnbd
     #[arg(long, value_name = "DIR")]
     pub(crate) pem: Option<PathBuf>,
-    /// Let this group read client-key.pem
+    /// Unix group that gets read access to client-key.pem
     #[arg(long, value_name = "GROUP", requires = "pem")]
     pub(crate) group: Option<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Put the new file in the place of the old one. Running processes take it within 5 s, or at once on SIGHUP. The old key is
-revoked an hour after they have changed. For guests, and for a key that may have leaked, say --finish.
+Replace the old credential file with the new one. Running processes reload it within 5 s, or immediately on SIGHUP.
+The old key is revoked an hour after they have switched. For guest credentials, and for a key that may have leaked,
+use --finish.
 
 Examples:
   cairn access rotate host-4 > host-4.cairn
   cairn access rotate vm1-guest --finish --yes")]
 pub(crate) struct RotateAccess {
-    /// Which credential
+    /// Credential name
     pub(crate) name: String,
-    /// When it ends, as 90d [default: after as long as the last time]
+    /// Validity period, such as 90d [default: same as the previous validity period]
     #[arg(long, value_name = "TIME")]
     pub(crate) expires: Option<Span>,
-    /// Make no new key: revoke the old key of the last rotation now
+    /// Revoke the old key of the last rotation now, instead of issuing a new key
     #[arg(long, conflicts_with_all = ["expires", "out", "pem"])]
     pub(crate) finish: bool,
-    /// Do not ask before --finish
+    /// Do not prompt for confirmation of --finish
     #[arg(long, short)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -137,17 +139,18 @@ pub(crate) struct RotateAccess {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Its connections are closed, its guests get I/O errors, and the replicas on its devices are rebuilt elsewhere.
+Connections that use the credential are closed, guests served with it get I/O errors, and the replicas on its
+devices are rebuilt on other devices.
 
 Example:
   cairn access revoke host-4")]
 pub(crate) struct RevokeAccess {
-    /// Which credential
+    /// Credential name
     pub(crate) name: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Even if a volume stops without its devices
+    /// Revoke the credential even if losing its owner's devices makes a volume unavailable
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -155,9 +158,9 @@ pub(crate) struct RevokeAccess {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn access assign-device 3f2a61c0-8d1e-4b7a-9c55-0e6f1d2b7a44 host-5")]
 pub(crate) struct AssignDevice {
-    /// The device's UUID, as the log of its new node names it
+    /// Device UUID, as shown in the log of the node that now has the disk
     pub(crate) device: DeviceUuid,
-    /// The credential of the new host
+    /// Name of the new host's credential
     pub(crate) name: String,
 }
 
@@ -197,15 +200,15 @@ fn row(principal: &Principal) -> [String; 6] {
         [] if has(principal, Role::Guest) => volumes.join(", "),
         [] if principal.roles == [Role::Node.as_str()] => "-".to_string(),
         [] => "all".to_string(),
-        tenants => format!("of {}", tenants.join(",")),
+        tenants => format!("tenant {}", tenants.join(",")),
     };
     let state = match principal.keys.len() {
         _ if principal.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
         _ if principal.unconfirmed => "unconfirmed",
         1 => "valid",
-        _ if principal.new_key_used => "rotating: the new key is in use",
-        _ if has(principal, Role::Guest) => "rotating: until --finish",
-        _ => "rotating: the new key is not used yet",
+        _ if principal.new_key_used => "rotating: new key in use",
+        _ if has(principal, Role::Guest) => "rotating: waiting for `access rotate --finish`",
+        _ => "rotating: new key not used yet",
     };
     let expires = principal.expires_unix_ms.map_or("never".to_string(), utc);
     let key = principal.keys.first().cloned().unwrap_or_default();
@@ -233,7 +236,9 @@ impl AccessSession {
 
     async fn create(&self, args: &CreateAccess) -> Result<(), Failure> {
         if args.roles == [Role::Guest] && !args.volumes.is_empty() && args.to.pem.is_none() {
-            output::print_stderr("cairn: QEMU and libnbd can't read a credential file: --pem DIR writes their files");
+            output::print_stderr(
+                "cairn: QEMU and libnbd can't read a Cairn credential file: use --pem DIR to write PEM files for them",
+            );
         }
         let key = generate_key();
         let group = self.prepare(&args.name, &args.to)?;
@@ -283,7 +288,10 @@ impl AccessSession {
             // Overwrite only an older file of the same credential: any other file could be the only copy of a key.
             let is_same = |old: Credential| old.name == name && old.cluster == self.credential.cluster;
             if path.exists() && !Credential::load(path).is_ok_and(is_same) {
-                let what = format!("{} exists, and is not the credential `{name}`", path.display());
+                let what = format!(
+                    "{} already exists and is not the credential file of `{name}`",
+                    path.display()
+                );
                 return Err(Failure::new(FailureKind::Exists, what).hint("Choose another file with --out."));
             }
         }
@@ -333,7 +341,9 @@ impl AccessSession {
                 return Ok(());
             }
         };
-        let again = format!("The key is registered, but lost: `cairn access rotate {name}` makes another one.");
+        let again = format!(
+            "The new key is registered, but could not be saved: run `cairn access rotate {name}` to issue another one."
+        );
         written.map_err(|error| Failure::unwritable(path, &error).hint(again))?;
         output::show(self.json, &Json(principal), || {
             format!(
@@ -346,15 +356,15 @@ impl AccessSession {
 
     async fn finish(&self, args: &RotateAccess) -> Result<(), Failure> {
         let name = &args.name;
-        let prompt = format!("Revoke the old key of `{name}`? Its remaining users are shut out");
-        let doing = format!("finish the rotation of `{name}`");
+        let prompt = format!("Revoke the old key of credential `{name}`? Clients that still use it will lose access");
+        let doing = format!("finish the key rotation of credential `{name}`");
         let response = super::run_confirmed(&self.meta, &doing, (&prompt, args.yes), async |meta| {
             meta.finish_rotation(admin::FinishRotationRequest { name: name.clone() })
                 .await
         });
         let principal = response.await?;
         output::show(self.json, &Json(&principal), || {
-            format!("valid keys of `{name}`: {}\n", principal.keys.join(", "))
+            format!("valid keys of credential `{name}`: {}\n", principal.keys.join(", "))
         })
     }
 
@@ -364,7 +374,10 @@ impl AccessSession {
             let previewed = super::explain::preview_principal(&self.meta, name).await;
             previewed.map_err(self.map_error(format!("revoke credential `{name}`")))?;
         }
-        let prompt = format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed");
+        let prompt = format!(
+            "Revoke credential `{name}`? Guests served with it will get I/O errors, and its devices will be treated \
+             as failed"
+        );
         let doing = format!("revoke credential `{name}`");
         let response = super::run_confirmed(&self.meta, &doing, (&prompt, args.yes), async |meta| {
             meta.revoke_principal(admin::RevokePrincipalRequest {
@@ -376,11 +389,14 @@ impl AccessSession {
         let principal = response.await?;
         if has(&principal, Role::Meta) {
             output::print_stderr(format_args!(
-                "cairn: the file of `{name}` has the cluster key, which is NOT revoked: run `cairn access rotate-root`"
+                "cairn: the credential file of `{name}` contains the cluster key, which is NOT revoked: run `cairn \
+                 access rotate-root` to replace it"
             ));
         }
         output::show(self.json, &Json(&principal), || {
-            format!("revoked credential `{name}`: `cairn events --by {name}` shows what it has done\n")
+            format!(
+                "revoked credential `{name}`: run `cairn events --by {name}` to see the actions performed with it\n"
+            )
         })
     }
 
@@ -408,7 +424,10 @@ impl AccessSession {
             .await;
         let principal = response.map_err(self.map_error(format!("confirm credential `{name}`")))?;
         output::show(self.json, &Json(&principal), || {
-            format!("`{name}` ({}) has its rights again\n", principal.keys.join(", "))
+            format!(
+                "confirmed credential `{name}` ({}): its permissions are restored\n",
+                principal.keys.join(", ")
+            )
         })
     }
 
@@ -416,7 +435,7 @@ impl AccessSession {
         let response = self.meta.refresh_credential(Default::default()).await;
         let pem = pem_of(
             response
-                .map_err(self.map_error("get the root's certificate".to_string()))?
+                .map_err(self.map_error("get the root CA certificate".to_string()))?
                 .root_certificates,
         );
         output::show(self.json, &json!({ "pem": pem }), || pem.clone())
@@ -433,7 +452,9 @@ impl AccessSession {
             .await;
         let assigned = response.map_err(self.map_error(format!("assign device {device}")))?;
         output::show(self.json, &Json(&assigned), || {
-            format!("`{name}` may serve device {device} now: start its node again\n")
+            format!(
+                "assigned device {device} to credential `{name}`: restart the storage node that uses this credential\n"
+            )
         })
     }
 }
@@ -445,12 +466,14 @@ fn millis(span: Span) -> u64 {
 fn advice(principal: &Principal) -> String {
     let name = &principal.name;
     match principal.keys.len() {
-        1 if has(principal, Role::Meta) => "it has the cluster key, so give it only to a metadata host".to_string(),
-        1 => "give it to its owner, and keep no other copy".to_string(),
-        _ if has(principal, Role::Guest) => {
-            format!("when the guest uses it, run `cairn access rotate {name} --finish`")
+        1 if has(principal, Role::Meta) => {
+            "it contains the cluster key, so install it only on a metadata server host".to_string()
         }
-        _ => "put it in the place of the old file; the old key ends an hour after the change".to_string(),
+        1 => "give the file to its owner and keep no other copy".to_string(),
+        _ if has(principal, Role::Guest) => {
+            format!("once the guest uses the new key, run `cairn access rotate {name} --finish`")
+        }
+        _ => "replace the old credential file with it; the old key is revoked an hour after the switch".to_string(),
     }
 }
 
@@ -463,7 +486,7 @@ fn make_output_private() {
         && let Err(error) = rustix::fs::fchmod(&out, Mode::RUSR | Mode::WUSR)
     {
         output::print_stderr(format_args!(
-            "cairn: others can read the output ({error}): chmod 600 it"
+            "cairn: other users can read the output file ({error}): restrict it with `chmod 600`"
         ));
     }
 }

@@ -15,9 +15,10 @@ use crate::args::Global;
 use crate::context::command_config;
 use crate::output;
 
-/// Serve a volume on this host, as a vhost-user-blk socket or a block device, and print its path
+/// Attach a volume on this host and print the path of its socket or block device
 ///
-/// Both stay until `cairn detach`, also when the export restarts. A socket serves one hypervisor at a time.
+/// The volume is attached as a vhost-user-blk socket or as a block device. Either persists until `cairn detach`, even
+/// across restarts of the export process. A socket serves one hypervisor at a time.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -28,31 +29,31 @@ Examples:
   qemu-system-x86_64 -m 1G -object memory-backend-memfd,id=m,size=1G,share=on -machine memory-backend=m \\
       -chardev socket,id=c,path=$(cairn attach vm1),reconnect=1 -device vhost-user-blk-pci,chardev=c")]
 pub(crate) struct Attach {
-    /// The volume, or VOLUME@SNAPSHOT for a read-only snapshot
+    /// Volume name, or VOLUME@SNAPSHOT to attach a snapshot read-only
     #[arg(required_unless_present = "list")]
     pub(crate) name: Option<String>,
     #[command(flatten)]
     pub(crate) attachment: Attachment,
-    /// Use vhost-user-blk; this is the default
+    /// Attach as a vhost-user-blk socket (the default)
     #[arg(long)]
     pub(crate) vhost_user: bool,
-    /// Print the disk's XML for libvirt instead of the path
+    /// Print the libvirt disk XML instead of the socket path
     #[arg(long)]
     pub(crate) libvirt: bool,
-    /// The disk's name in that XML
+    /// Target device name in the libvirt disk XML
     #[arg(long, value_name = "DEV", default_value = "vda", requires = "libvirt", value_parser = target)]
     pub(crate) target: String,
     #[command(flatten)]
     pub(crate) device: block::Options,
 }
 
-/// Remove the vhost-user socket or the block device of a volume; the volume and its data stay.
+/// Remove a volume's vhost-user socket or block device; the volume and its data are kept.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  cairn detach vm1\n  cairn detach /dev/nbd0 --force")]
 pub(crate) struct Detach {
-    /// The volume, VOLUME@SNAPSHOT, or the path of a block device
+    /// Volume name, VOLUME@SNAPSHOT, or the path of a block device
     pub(crate) name: String,
-    /// Remove a block device that is in use, or whose export does not run; what it has not written yet is lost
+    /// Remove the block device even if it is in use or its export process is not running; unflushed writes are lost
     #[arg(long, conflicts_with = "guest")]
     pub(crate) force: bool,
     #[command(flatten)]
@@ -62,11 +63,11 @@ pub(crate) struct Detach {
 /// Which socket of which export.
 #[derive(Args, Debug)]
 pub(crate) struct Attachment {
-    /// The ID that names the guest instead of its process; each start and each migration has a new one
+    /// Identify the guest VM by this ID instead of by its process; use a new ID for each VM start and each migration
     #[arg(long, value_name = "ID")]
     pub(crate) guest: Option<String>,
-    /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn; for block
-    /// devices /run/cairn-block, if it exists]
+    /// Runtime directory of the export process [default: `dir` under `[export]`, the directory of `cairn dev`, or
+    /// /run/cairn; for block devices /run/cairn-block, if it exists]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -75,7 +76,7 @@ fn target(text: &str) -> Result<String, String> {
     let letters = text.strip_prefix("vd").filter(|letters| !letters.is_empty());
     match letters.is_some_and(|letters| letters.bytes().all(|byte| byte.is_ascii_lowercase())) {
         true => Ok(text.to_string()),
-        false => Err("write vda, vdb and so on".to_string()),
+        false => Err("expected a disk name such as vda or vdb".to_string()),
     }
 }
 
@@ -101,7 +102,7 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
         "libvirt_disk": xml, "libvirt_memory": MEMORY_XML,
     });
     if args.libvirt && !global.json {
-        output::print_stderr(format!("The domain also needs: {MEMORY_XML}"));
+        output::print_stderr(format!("Also add this to the libvirt domain XML: {MEMORY_XML}"));
     }
     output::show(global.json, &record, || match args.libvirt {
         true => xml,
@@ -177,18 +178,23 @@ pub(super) fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
     let what = format!("can't {doing} in {}: {error}", dir.display());
     match error {
         AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Failure::new(FailureKind::Denied, what).hint("Run the command as root, or as the export's user.")
+            Failure::new(FailureKind::Denied, what)
+                .hint("Run the command as root, or as the user that runs `cairn serve export`.")
         }
-        AttachError::NoExport(_) => Failure::failed(what)
-            .hint("Start one with `cairn serve export --dir DIR`, or name its directory with --dir."),
-        AttachError::NotAttached => Failure::new(FailureKind::NotFound, what)
-            .hint(format!("`ls {}` shows the sockets.", dir.join("vhost").display())),
+        AttachError::NoExport(_) => Failure::failed(what).hint(
+            "Start an export with `cairn serve export --dir DIR`, or specify the directory of a running export \
+                 with --dir.",
+        ),
+        AttachError::NotAttached => Failure::new(FailureKind::NotFound, what).hint(format!(
+            "Run `ls {}` to list the vhost-user sockets.",
+            dir.join("vhost").display()
+        )),
         AttachError::InUse(_) => {
-            Failure::new(FailureKind::Refused, what).hint("Stop the VM, or unplug its disk, first.")
+            Failure::new(FailureKind::Refused, what).hint("Stop the VM or unplug the disk from it first.")
         }
         AttachError::NotFound(_) => Failure::new(FailureKind::NotFound, what),
         AttachError::Unavailable(_) => {
-            Failure::new(FailureKind::Unreachable, what).hint("`cairn status` shows what is down.")
+            Failure::new(FailureKind::Unreachable, what).hint("Run `cairn status` to see which components are down.")
         }
         AttachError::Held(_) | AttachError::Refused(_) => Failure::new(FailureKind::Refused, what),
     }

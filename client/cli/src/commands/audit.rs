@@ -13,24 +13,27 @@ use crate::output::{self, count};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum AuditCommand {
-    /// Check that no line was changed, added or removed
+    /// Verify that no line of an audit log was modified, inserted or removed
     #[command(after_help = "\
-Keep the head that it prints on another host. Only with --head can it tell that a log was cut, or written anew.
+Save the printed head hash on another host. A truncated or rewritten log can only be detected if you pass that hash
+with --head.
 
 Example:
   cairn audit verify /var/lib/cairn/meta/audit.log")]
     Verify {
-        /// The audit log; its older files FILE.NUMBER are checked too
+        /// Audit log file; its rotated files FILE.NUMBER are verified too
         file: PathBuf,
-        /// The head of an earlier check, which must still be in the log
+        /// Head hash printed by an earlier verification; fail if the log no longer contains it
         #[arg(long, value_name = "HASH")]
         head: Option<String>,
     },
 }
 
 pub(crate) fn run(global: &Global, AuditCommand::Verify { file, head }: &AuditCommand) -> Result<(), Failure> {
-    let failed =
-        |message| Failure::failed(message).hint("Check the path. Each metadata server has its own log: compare them.");
+    let failed = |message| {
+        Failure::failed(message)
+            .hint("Check the path. Each metadata server keeps its own audit log: compare this log with the others.")
+    };
     let AuditChain {
         lines,
         gaps,
@@ -41,14 +44,14 @@ pub(crate) fn run(global: &Global, AuditCommand::Verify { file, head }: &AuditCo
     let found = json!({ "lines": lines, "gaps": gaps, "torn_lines": torn, "from_start": is_from_start, "head": head });
     output::show(global.json, &found, || {
         format!(
-            "the chain is unbroken: {}, {}, {}{}\nhead: {}\n",
+            "the audit log's hash chain is intact: {}, {}, {}{}\nhead: {}\n",
             count(lines, "line"),
             count(gaps, "gap"),
-            count(torn, "torn line"),
+            count(torn, "partially written line"),
             if is_from_start || lines == 0 {
                 ""
             } else {
-                "; older lines were removed"
+                "; older lines were removed from the log"
             },
             head.as_deref().unwrap_or("none")
         )

@@ -13,22 +13,25 @@ use crate::output::{self, Table, count};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum BalanceCommand {
-    /// Show how evenly the devices are filled, and which replicas move
+    /// Show how evenly the devices are filled, and which replicas are being moved
     #[command(
-        after_help = "A level is a device's used space divided by its capacity and weight.\n\nExample:\n  cairn balance status"
+        after_help = "A device's fill level is its used space divided by its capacity and weight.\n\nExample:\n  cairn \
+             balance status"
     )]
     Status,
-    /// End the moves for balance, for full devices and for profiles. Repairs and drains go on
+    /// Pause rebalancing; repairs and drains continue
+    ///
+    /// This also pauses moving replicas off full devices, and moving replicas to satisfy placement profiles.
     #[command(after_help = "Example:\n  cairn balance pause")]
     Pause,
-    /// Let these moves begin again
+    /// Resume rebalancing
     #[command(after_help = "Example:\n  cairn balance resume")]
     Resume,
 }
 
 pub(crate) fn run(global: &Global, command: &BalanceCommand) -> Result<(), Failure> {
     let (doing, balance_paused) = match command {
-        BalanceCommand::Status => ("see what balancing does", None),
+        BalanceCommand::Status => ("get the balancing status", None),
         BalanceCommand::Pause => ("pause balancing", Some(true)),
         BalanceCommand::Resume => ("resume balancing", Some(false)),
     };
@@ -45,15 +48,15 @@ pub(crate) fn run(global: &Global, command: &BalanceCommand) -> Result<(), Failu
     output::show(global.json, &Json(&balance), || match command {
         BalanceCommand::Status => describe(&balance),
         BalanceCommand::Pause => {
-            "balancing is paused: no replica leaves a full device until `cairn balance resume`\n".into()
+            "balancing is paused: no replicas are moved off full devices until you run `cairn balance resume`\n".into()
         }
-        BalanceCommand::Resume => "balancing is on: `cairn balance status` shows what it does\n".into(),
+        BalanceCommand::Resume => "balancing is enabled: run `cairn balance status` to see its progress\n".into(),
     })
 }
 
 fn describe(balance: &Balance) -> String {
     if balance.pools.is_empty() {
-        return "there is no working device: `cairn device list` shows those that exist\n".to_string();
+        return "no usable devices: run `cairn device list` to see all devices and their state\n".to_string();
     }
     let mut facts = Table::pairs();
     add_rows(&mut facts, &balance.pools, true);
@@ -81,7 +84,7 @@ pub(super) fn add_rows(table: &mut Table, pools: &[Pool], if_balanced_too: bool)
     for pool in pools {
         let medium = match pools.len() {
             1 => String::new(),
-            _ => format!("{}: ", pool.medium.as_deref().unwrap_or("medium unknown")),
+            _ => format!("{}: ", pool.medium.as_deref().unwrap_or("unknown medium")),
         };
         let forecast = pool
             .full_in_days
@@ -111,9 +114,10 @@ pub(crate) fn print_coverage(global: &Global, volume: &Volume) {
         return;
     };
     output::print_stderr(format_args!(
-        "{}: if all volumes fill up, this one has room for {} ({} promised on {} of devices)",
+        "{}: thin provisioning: if all volumes fill up, only {} of this volume will fit ({} provisioned including \
+         replicas, on {} of raw capacity)",
         if coverage.overcommitted {
-            "warning: beyond the overcommit"
+            "warning: overcommit limit exceeded"
         } else {
             "note"
         },

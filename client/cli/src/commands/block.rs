@@ -24,20 +24,22 @@ const FOR_SOCKETS: [&str; 3] = ["vhost_user", "libvirt", "guest"];
 
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// Make a block device. DRIVER is nbd; loop is for tests only, and is lost when the export ends
+    /// Attach as a block device. DRIVER is nbd; loop is for testing only, and does not survive an exit of the export
+    /// process
     #[arg(long, value_name = "DRIVER", num_args = 0..=1, require_equals = true, default_missing_value = "nbd")]
     #[arg(conflicts_with_all = FOR_SOCKETS)]
     pub(crate) block: Option<Driver>,
-    /// The device refuses writes, and takes the volume from nobody
+    /// Attach the block device read-only, without taking the volume over from its current writer
     #[arg(long, requires = "block", conflicts_with_all = ["family", "force"], conflicts_with_all = FOR_SOCKETS)]
     read_only: bool,
-    /// For live migration: the device reads beside one of the same family, and its first write takes the volume
+    /// For live migration: use the same ID on both hosts. The block device can then read while the other host is still
+    /// attached, and takes over the volume on its first write
     #[arg(long, value_name = "ID", requires = "block", conflicts_with_all = FOR_SOCKETS)]
     family: Option<String>,
-    /// The device takes the volume from a living guest, which gets I/O errors from then on
+    /// Take over the volume even if a running guest is using it; that guest then gets I/O errors
     #[arg(long, requires = "block", conflicts_with_all = FOR_SOCKETS)]
     force: bool,
-    /// List the block devices of this host
+    /// List the volumes that are attached as block devices on this host
     #[arg(long, conflicts_with = "name", conflicts_with_all = FOR_SOCKETS)]
     list: bool,
 }
@@ -92,7 +94,10 @@ pub(super) fn detach(global: &Global, args: &Detach) -> Result<bool, Failure> {
             several => {
                 let shown = |it: &Device| format!("{} ({})", it.path.display(), it.state);
                 let paths = Vec::from_iter(several.iter().map(shown)).join(", ");
-                return Err(Failure::usage(format!("`{name}` has several devices: {paths}")).hint("Name one of them."));
+                return Err(
+                    Failure::usage(format!("volume `{name}` is attached as several block devices: {paths}"))
+                        .hint("Specify the path of the block device to detach."),
+                );
             }
         }
     };
@@ -117,10 +122,14 @@ pub(crate) fn locate(global: &Global, attachment: &Attachment) -> Result<PathBuf
 fn failure(doing: &str, dir: &Path, error: AttachError) -> Failure {
     let hint = match &error {
         AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => "Run the command as root.",
-        AttachError::NoExport(_) if doing.starts_with("detach") => "Start the export again, or say --force.",
-        AttachError::NoExport(_) => "Run `systemctl enable --now cairn-block`, or name an export with --dir.",
-        AttachError::NotAttached => "`cairn attach --list` shows the devices.",
-        AttachError::InUse(_) => "Unmount it, and end the programs that use it. With --force they get I/O errors.",
+        AttachError::NoExport(_) if doing.starts_with("detach") => "Restart the export process, or use --force.",
+        AttachError::NoExport(_) => {
+            "Run `systemctl enable --now cairn-block`, or specify the directory of a running export with --dir."
+        }
+        AttachError::NotAttached => "Run `cairn attach --list` to list the attached block devices.",
+        AttachError::InUse(_) => {
+            "Unmount the device and stop the programs that use it. With --force, they will get I/O errors."
+        }
         _ => return super::attach::failure(doing, dir, error),
     };
     super::attach::failure(doing, dir, error).hint(hint)

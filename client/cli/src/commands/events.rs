@@ -10,26 +10,26 @@ use crate::context::meta_client;
 use crate::limits::{EVENTS_INTERVAL, EVENTS_SHOWN};
 use crate::output;
 
-/// Show what has happened in the cluster, and why.
+/// Show the cluster event log.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The metadata servers keep the last 4096 events, and some older ones of each caller. Times are UTC, by the clock of the
-server that led. With --json and --follow each line is a document of its own.
+The metadata servers keep the last 4096 events, plus some older events for each caller. Times are in UTC, from the
+clock of the metadata leader at the time. With --json and --follow, each line is a separate JSON document.
 
 Example:
   cairn events
   cairn events --follow --volume demo")]
 pub(crate) struct Events {
-    /// Go on with what happens from now on, until it is interrupted
+    /// Keep printing new events until interrupted
     #[arg(long, short)]
     pub(crate) follow: bool,
-    /// Only what is about this volume
+    /// Show only events about this volume
     #[arg(long, value_name = "NAME")]
     pub(crate) volume: Option<String>,
-    /// Only what the owner of this credential has done
+    /// Show only events caused by the credential with this name
     #[arg(long, value_name = "NAME")]
     pub(crate) by: Option<String>,
-    /// The newest so many
+    /// Number of most recent events to show
     #[arg(long, value_name = "N", default_value_t = EVENTS_SHOWN, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) limit: u32,
 }
@@ -53,7 +53,7 @@ pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
         }
         output::show(global.json, &Json(&response), || {
             if response.events.is_empty() {
-                return "there are no events\n".to_string();
+                return "no events\n".to_string();
             }
             response.events.iter().map(line).collect()
         })
@@ -79,7 +79,7 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
             }
             Err(error) => {
                 if !is_cut_off {
-                    output::print_stderr(format_args!("cairn: no events for a while, trying on: {error}"));
+                    output::print_stderr(format_args!("cairn: can't fetch new events, retrying: {error}"));
                 }
                 is_cut_off = true;
                 continue;
@@ -88,7 +88,9 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
         is_cut_off = false;
         if response.first_id() > last.saturating_add(1) {
             let missed = response.first_id() - last - 1;
-            output::print_stderr(format_args!("cairn: up to {missed} events were missed"));
+            output::print_stderr(format_args!(
+                "cairn: up to {missed} events were dropped from the event log before they could be shown"
+            ));
         }
         last = match response.events.last() {
             Some(event) if response.more => event.id,

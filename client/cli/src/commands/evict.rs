@@ -13,15 +13,15 @@ use crate::output;
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Within seconds the guest gets I/O errors, for good. It loses what it has not written yet, as in a power cut.
-The next guest may start at once.
+Within seconds, all I/O of the evicted guest fails permanently. Data that it has not written yet is lost, as in a
+power failure. Another guest can use the volume immediately.
 
 Example:
   cairn volume evict demo")]
 pub(crate) struct EvictVolume {
-    /// The volume's name
+    /// Volume name
     name: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     yes: bool,
 }
@@ -37,13 +37,13 @@ pub(super) async fn run(
         .guest
         .map(|it| it.description)
         .or(holder)
-        .unwrap_or("whoever used it last".to_string());
+        .unwrap_or("its last client".to_string());
     let request = EvictVolumeRequest {
         volume: VolumeSelector::id(before.id),
         guest_turn: before.guest_turn,
     };
     let doing = format!("evict the guest of volume `{name}`");
-    let prompt = format!("Take volume {name} from {who}, for good?");
+    let prompt = format!("Permanently evict {who} from volume {name}?");
     let volume = run_confirmed(meta, &doing, (&prompt, *yes), async |meta| {
         meta.evict_volume(request.clone()).await
     })
@@ -54,7 +54,7 @@ pub(super) async fn run(
         more: json!({ "evicted": is_evicted }),
     };
     output::show(global.json, &shown, || match is_evicted {
-        true => format!("{who} has lost volume {name}\n"),
-        false => format!("volume {name} has no guest: nothing has changed\n"),
+        true => format!("evicted {who} from volume {name}\n"),
+        false => format!("volume {name} is not in use by a guest: nothing to evict\n"),
     })
 }

@@ -7,37 +7,37 @@ use cairn_api::{ClientError, Json, MetaClient, admin};
 use cairn_ops::{Failure, FailureKind};
 use clap::Subcommand;
 
-use super::{call, node, status};
+use super::{call, node, owner, status};
 use crate::args::Global;
 use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExplainCommand {
-    /// Say what would stop without the hosts of these nodes or exports; exit with code 6 if anything would
+    /// Show the impact of stopping hosts; exit with code 6 if anything would become unavailable
     #[command(after_help = "Example:\n  cairn explain stop node-1 node-2")]
     Stop {
-        /// Their names, or the numbers of nodes
+        /// Names of nodes or exports, or node IDs, whose hosts would be stopped
         #[arg(required = true, value_name = "NAME")]
         nodes: Vec<String>,
-        /// Name further nodes that may stop together with these
+        /// Also list other nodes that can safely be stopped at the same time
         #[arg(long)]
         more: bool,
     },
-    /// Say why replicas are not healthy, or do not move yet; the most urgent first
+    /// Explain why replicas are unhealthy or waiting to be moved, most urgent first
     #[command(after_help = "Example:\n  cairn explain heal\n  cairn explain heal vm1")]
     Heal {
-        /// Only this volume
+        /// Show only this volume
         volume: Option<String>,
     },
-    /// Say where the time of volumes goes, and what makes them slow
+    /// Break down the I/O latency of volumes, and show what slows them down
     #[command(after_help = "Example:\n  cairn explain slow\n  cairn explain slow vm1")]
     Slow {
-        /// Only this volume, also if nothing slows it
+        /// Show only this volume, even if it is not slow
         volume: Option<String>,
     },
 }
 
-const DOING: &str = "find out what would stop";
+const DOING: &str = "check the impact of stopping";
 
 pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failure> {
     match command {
@@ -49,15 +49,16 @@ pub(crate) fn run(global: &Global, command: &ExplainCommand) -> Result<(), Failu
 
 fn slow(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     let volume = volume.and_then(admin::VolumeSelector::name);
-    let response = call(global, "find out what is slow", async |meta| {
+    let response = call(global, "diagnose slow I/O", async |meta| {
         meta.explain_slow(admin::ExplainSlowRequest { volume }).await
     })?;
     output::show(global.json, &Json(&response), || {
         match (response.volumes.len(), response.examined) {
-            (0, 0) => "No reads or writes were reported in the last seconds. If guests wait, see `cairn status`.\n"
+            (0, 0) => "No reads or writes were reported in the last few seconds. If guest I/O is blocked, see `cairn \
+                 status`.\n"
                 .to_string(),
             (0, count) => format!(
-                "No cause found in {} with I/O. Name a volume to see where its time goes.\n",
+                "No cause of slow I/O found in {} with active I/O. Specify a volume to see its latency breakdown.\n",
                 output::count(count.into(), "volume")
             ),
             _ => Vec::from_iter(response.volumes.iter().map(describe_slow)).join("\n"),
@@ -100,7 +101,7 @@ fn describe_slow(volume: &admin::SlowVolume) -> String {
         return text;
     }
     if volume.causes.is_empty() {
-        text += "  No cause found: nothing is unusual for this load.\n";
+        text += "  No cause of slow I/O found: latency is normal for this load.\n";
     }
     let mut table = Table::new(&[&["", "IOPS", "P99", "MEAN"][..], &STAGES].concat()).right(&Vec::from_iter(1..10));
     for (name, io, stages) in kinds {
@@ -115,7 +116,7 @@ fn describe_slow(volume: &admin::SlowVolume) -> String {
 
 fn heal(global: &Global, volume: Option<&str>) -> Result<(), Failure> {
     let volume = volume.and_then(admin::VolumeSelector::name);
-    let response = call(global, "find out what healing waits for", async |meta| {
+    let response = call(global, "get the status of pending repairs", async |meta| {
         status::wait_for_known_health(meta).await?;
         meta.explain_heal(admin::ExplainHealRequest { volume }).await
     })?;
@@ -139,7 +140,7 @@ fn describe_heal(response: &admin::ExplainHealResponse) -> String {
     let mut text = String::new();
     for (it, groups) in alike {
         text += &format!(
-            "{}/{} on {} {:.8} ({} of {} replicas):\n  {}.\n",
+            "volume {}, group {}, on node {}, device {:.8} ({} of {} replicas reachable):\n  {}.\n",
             it.volume,
             groups.join(","),
             it.node,
@@ -151,11 +152,11 @@ fn describe_heal(response: &admin::ExplainHealResponse) -> String {
         text.extend(it.advice.map(|advice| format!("  {advice}.\n")));
     }
     if response.more {
-        text += "There are more: name a volume, or ask again when these are done.\n";
+        text += "More replicas are pending: specify a volume, or run the command again when these are done.\n";
     } else if response.some_unknown {
-        text += "A new leader has not heard everybody yet: ask again in 5 s.\n";
+        text += "The metadata leader has just changed and has not received all status reports yet: retry in 5 s.\n";
     } else if text.is_empty() {
-        text += "No replica waits for a repair, a drain or its profile.\n";
+        text += "No replicas are waiting to be repaired, drained, or moved to match their profile.\n";
     }
     let mut pools = Table::pairs();
     super::balance::add_rows(&mut pools, &response.pools, true);
@@ -184,18 +185,19 @@ fn stop(global: &Global, nodes: &[String], more: bool) -> Result<(), Failure> {
         (0, false) if response.guest_count == 0 => return Ok(()),
         (0, false) => {
             let what = format!(
-                "the guests of {} would stop",
+                "the guests (VMs) using {} would lose access to their disks",
                 output::count(response.guest_count, "volume")
             );
-            return Err(
-                Failure::new(FailureKind::Refused, what).hint("Migrate them to other hosts, or shut them down.")
-            );
+            return Err(Failure::new(FailureKind::Refused, what)
+                .hint("Migrate these VMs to other hosts, or shut them down first."));
         }
-        (0, true) => "the metadata servers".to_string(),
+        (0, true) => "the metadata service".to_string(),
         (count, _) => output::count(count, "volume"),
     };
-    Err(Failure::new(FailureKind::Refused, format!("{what} would stop"))
-        .hint("Stop fewer nodes, or wait until `cairn status` shows no problem and no maintenance."))
+    Err(
+        Failure::new(FailureKind::Refused, format!("{what} would become unavailable"))
+            .hint("Stop fewer nodes, or wait until `cairn status` shows no problems and no nodes in maintenance."),
+    )
 }
 
 /// Builds an `ExplainStopRequest` that asks what would become unavailable if the nodes `node_ids` stopped.
@@ -237,48 +239,61 @@ pub(super) async fn preview_principal(meta: &MetaClient, name: &str) -> Result<(
 
 async fn print_stop_impact(meta: &MetaClient, request: admin::ExplainStopRequest) -> Result<(), ClientError> {
     let response = meta.explain_stop(request).await?;
-    output::print_stderr(format_args!("If it stopped now:\n{}", describe(&response, false)));
+    output::print_stderr(format_args!(
+        "Impact if it were stopped now:\n{}",
+        describe(&response, false)
+    ));
     Ok(())
 }
 
 fn describe(response: &admin::ExplainStopResponse, more: bool) -> String {
     let mut table = Table::pairs();
-    table.row(["volumes that would stop", &volumes(&response.stopped)]);
+    table.row(["volumes that would be unavailable", &volumes(&response.stopped)]);
     table.row(["volumes with one replica left", &volumes(&response.one_replica_left)]);
     let guests = response
         .guests
         .iter()
-        .map(|it| format!("{}: {}", it.volume, it.guest.as_deref().unwrap_or("its guests")));
+        .map(|it| match it.guest.as_deref().map(owner::guest) {
+            Some((guest, host)) => (format!("{}: {guest}", it.volume), format!("host: {host}")),
+            None => (format!("{}: all guests", it.volume), String::new()),
+        });
     let rest = response.guest_count.saturating_sub(response.guests.len() as u64);
-    for (index, guest) in guests
-        .chain((rest > 0).then(|| format!("those of {}", output::count(rest, "other volume"))))
-        .enumerate()
-    {
+    let others = (rest > 0).then(|| {
+        (
+            format!("guests of {}", output::count(rest, "other volume")),
+            String::new(),
+        )
+    });
+    for (index, (guest, host)) in guests.chain(others).enumerate() {
         table.row([
             if index == 0 {
-                "guests that stop with the host"
+                "guests that would lose their disk"
             } else {
                 ""
             },
             &guest,
+            &host,
         ]);
     }
     if !response.member_ids.is_empty() {
         let ids = Vec::from_iter(response.member_ids.iter().map(u64::to_string));
-        let rest = if response.metadata_stops { "NO" } else { "a" };
+        let rest = if response.metadata_stops { "NO" } else { "yes" };
         table.row([
-            "metadata servers there",
-            &format!("{} (the others are {rest} majority)", list(&ids)),
+            "metadata servers affected",
+            &format!("{} (quorum without them: {rest})", list(&ids)),
         ]);
     }
     if !response.in_maintenance.is_empty() {
-        table.row(["in maintenance, so counted too", &list(&response.in_maintenance)]);
+        table.row(["in maintenance (counted as stopped)", &list(&response.in_maintenance)]);
     }
     if more {
-        table.row(["nodes that may stop too", &list(&response.more)]);
+        table.row(["other nodes that are safe to stop", &list(&response.more)]);
     }
     if response.some_unknown {
-        table.row(["unknown", "devices that the new leader has not heard count as stopped"]);
+        table.row([
+            "unknown",
+            "devices that have not yet reported to the new metadata leader are counted as stopped",
+        ]);
     }
     table.render()
 }
@@ -287,7 +302,7 @@ fn volumes(volumes: &Option<admin::VolumeNames>) -> String {
     let admin::VolumeNames { count, names } = volumes.clone().unwrap_or_default();
     match count.saturating_sub(names.len() as u64) {
         0 => list(&names),
-        rest if names.is_empty() => format!("{rest} of other tenants"),
+        rest if names.is_empty() => format!("{rest} belonging to other tenants"),
         rest => format!("{} and {rest} more", list(&names)),
     }
 }

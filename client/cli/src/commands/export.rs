@@ -12,13 +12,13 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExportCommand {
-    /// List the exports, with their state and version
+    /// List the export processes, with their state and version
     #[command(after_help = "Example:\n  cairn export list")]
     List,
-    /// Forget an export whose host is gone for good; no volume changes
+    /// Unregister an export whose host is permanently gone; volumes are not affected
     #[command(after_help = "Example:\n  cairn export remove host-3")]
     Remove {
-        /// Its name
+        /// Export name
         name: String,
     },
 }
@@ -40,7 +40,7 @@ pub(crate) fn run(global: &Global, command: &ExportCommand) -> Result<(), Failur
 
 fn table(exports: &[Export]) -> String {
     if exports.is_empty() {
-        return "there is no export: `cairn serve export --help` tells how to start one\n".to_string();
+        return "no exports: see `cairn serve export --help` for how to start one\n".to_string();
     }
     let mut table = Table::new(&["NAME", "STATE", "VOLUMES", "VERSION", "CREDENTIAL", "LISTEN"]).right(&[2]);
     for it in exports {

@@ -24,10 +24,10 @@ pub(super) fn until(ms: u64) -> String {
 /// Describes the current state of a replica's repair, for the STATE column.
 fn activity(repair: &Repair) -> String {
     match (repair.state(), repair.remaining_ms) {
-        (RepairState::AwaitingReturn, Some(0)) => "down, is rebuilt elsewhere now".to_string(),
-        (RepairState::AwaitingReturn, Some(ms)) => format!("down, is rebuilt elsewhere in {}", until(ms)),
+        (RepairState::AwaitingReturn, Some(0)) => "down, rebuild on another device is due now".to_string(),
+        (RepairState::AwaitingReturn, Some(ms)) => format!("down, rebuild starts in {}", until(ms)),
         (RepairState::AwaitingReturn, None) => "down".to_string(),
-        (RepairState::NoSpare, _) => "lost, no device to take it".to_string(),
+        (RepairState::NoSpare, _) => "lost, no spare device available".to_string(),
         (state, _) => format!("{state:?}").to_lowercase(),
     }
 }
@@ -47,12 +47,12 @@ fn table(volumes: &[VolumeHealth], moving: bool, lines_max: usize) -> String {
     let headings = [
         "VOLUME",
         "GROUP",
-        if moving { "MOVES TO" } else { "REPLICA ON" },
+        if moving { "TARGET NODE" } else { "NODE" },
         "STATE",
         "COPIED",
         "REMAINING",
         "SPEED",
-        "LEFT",
+        "ETA",
     ];
     let mut table = Table::new(&headings).right(&[1, 4, 5, 6]);
     let all = volumes
@@ -98,7 +98,7 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
     let mut parts = Vec::from_iter(health.wait.iter().map(|wait| wait.message.clone()));
     if health.groups_unavailable > 0 {
         parts.push(format!(
-            "I/O waits in {}, because too few replicas can be reached",
+            "I/O is blocked in {} because too few replicas are reachable",
             groups(health.groups_unavailable)
         ));
     }
@@ -107,28 +107,28 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
     }
     if let Some(percent) = health.groups.iter().filter_map(|group| group.compared_percent).min() {
         parts.push(format!(
-            "replicas of {} are not compared yet ({percent} % done)",
+            "replica consistency check in progress for {} ({percent} % done)",
             groups(health.groups_comparing)
         ));
     }
     if health.damaged {
-        parts.push("some damage is not repaired yet".to_string());
+        parts.push("some damaged data has not been repaired yet".to_string());
     }
     if parts.is_empty() {
         parts.push(
             match (health.state(), health.repairs.is_empty()) {
-                (Health::Unknown, _) => "the leader has no report on all its replicas yet",
+                (Health::Unknown, _) => "the metadata leader has not yet received the status of all replicas",
                 (_, true) => "all replicas in sync",
                 _ if health.repairs.iter().all(|it| it.moving) => {
-                    "all replicas in sync, and some move to other devices"
+                    "all replicas in sync; some are being moved to other devices"
                 }
-                (_, false) => "all replicas in sync, and others are being tidied up",
+                (_, false) => "all replicas in sync; surplus replicas are being cleaned up",
             }
             .to_string(),
         );
     }
     if health.device_full {
-        parts.push("device full: new data is refused".to_string());
+        parts.push("device full: writes that need new space are rejected".to_string());
     }
     if health.damaged_blocks > 0 {
         parts.push(format!(
@@ -137,7 +137,7 @@ pub(super) fn describe(health: &VolumeHealth) -> String {
         ));
     }
     if health.repair_worker {
-        parts.push("a repair worker is at work".to_string());
+        parts.push("a repair worker is repairing the volume".to_string());
     }
     format!("{}: {}", name(health.state()), parts.join("; "))
 }
@@ -179,9 +179,9 @@ pub(crate) mod tests {
     #[test]
     fn repairs_are_listed_with_progress() {
         insta::assert_snapshot!(table(&[health()], false, 10), @"
-        VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
-        demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s
-        demo        1  node-3      down, is rebuilt elsewhere in 5 min       -          -        -  -
+        VOLUME  GROUP  NODE    STATE                          COPIED  REMAINING    SPEED  ETA
+        demo        0  node-4  copying (new replica)           1 MiB     10 MiB  1 MiB/s  about 10 s
+        demo        1  node-3  down, rebuild starts in 5 min       -          -        -  -
         ");
         assert!(tables(&[health()], 1).ends_with("and 1 more\n"));
         assert_eq!(tables(&[], 1), "");

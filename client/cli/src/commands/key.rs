@@ -18,7 +18,7 @@ pub(crate) enum KeyCommand {
     /// Generate a key-encryption key
     #[command(after_help = "Example:\n  cairn key create /etc/cairn/default.kek")]
     Create {
-        /// A new file for it, which only this user can read; without it the key is printed
+        /// File to create, readable only by the current user; if omitted, the key is printed
         file: Option<PathBuf>,
     },
 }
@@ -31,7 +31,10 @@ pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> 
     create(path)?;
     let path = path.display().to_string();
     output::show(global.json, &json!({ "file": path }), || {
-        format!("created key {path}\nKeep a copy outside the cluster: without this key nobody can read its volumes.\n")
+        format!(
+            "created key {path}\nKeep a copy outside the cluster: volumes encrypted with this key can't be read \
+             without it.\n"
+        )
     })
 }
 
@@ -39,8 +42,8 @@ pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> 
 /// old key would make its volumes unreadable.
 pub(crate) fn create(path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Failure::new(FailureKind::Exists, format!("{} exists already", path.display()))
-            .hint("Volumes may need that key. Choose another name."),
+        io::ErrorKind::AlreadyExists => Failure::new(FailureKind::Exists, format!("{} already exists", path.display()))
+            .hint("Existing volumes may be encrypted with that key. Choose another file name."),
         _ => Failure::failed(format!("can't write {}: {error}", path.display())),
     };
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);

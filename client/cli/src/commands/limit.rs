@@ -14,39 +14,39 @@ use crate::output;
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-What you leave out stays as it is, and 0 removes a value. Without options it shows the limits.
+Limits that you omit are unchanged, and 0 removes a limit. Without options, the command shows the current limits.
 
 Example:
   cairn volume limit vm1 --iops 3000 --burst 10000:30s --mib 250
   cairn volume limit vm1 --floor-iops 500 --weight 200")]
 pub(crate) struct LimitVolume {
-    /// The volume's name
+    /// Volume name
     name: String,
     #[command(flatten)]
     limits: LimitArgs,
-    /// Remove all that was set for this volume. Its defaults count again
+    /// Remove all limits, reservations and weights set on this volume, so that its defaults apply again
     #[arg(long, conflicts_with = "LimitArgs")]
     none: bool,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct LimitArgs {
-    /// At most so many operations a second for a volume. Each started 256 KiB count as one
+    /// Maximum IOPS per volume. A request counts as one operation per 256 KiB, rounded up
     #[arg(long, value_name = "N")]
     iops: Option<u32>,
-    /// More operations a second for a while, as 10000:30s
+    /// Burst IOPS limit and its duration, such as 10000:30s
     #[arg(long, value_name = "N:TIME", value_parser = burst)]
     burst: Option<Burst>,
-    /// At most so many MiB a second for a volume, reads and writes together
+    /// Maximum throughput per volume in MiB/s, reads and writes combined
     #[arg(long, value_name = "N")]
     mib: Option<u32>,
-    /// More MiB a second for a while, as 500:30s
+    /// Burst throughput limit in MiB/s and its duration, such as 500:30s
     #[arg(long, value_name = "N:TIME", value_parser = burst)]
     burst_mib: Option<Burst>,
-    /// Reserve so many operations of 4 KiB a second on each device of a volume
+    /// Guaranteed minimum IOPS (4 KiB operations), reserved on each device of a volume
     #[arg(long, value_name = "N")]
     floor_iops: Option<u32>,
-    /// A volume's part of a busy device: 1 to 1000; 100 unless told otherwise
+    /// A volume's relative share of I/O on a busy device: 1 to 1000; default 100
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
 }
@@ -77,7 +77,7 @@ fn burst(text: &str) -> Result<Burst, &'static str> {
     };
     parsed()
         .or((text == "0").then(Burst::default))
-        .ok_or("write a rate and whole seconds, as 10000:30s, or 0 for no burst")
+        .ok_or("expected a rate and a duration in whole seconds, such as 10000:30s, or 0 to disable bursts")
 }
 
 /// Formats QoS limits as human-readable text.
@@ -91,7 +91,7 @@ pub(super) fn of_volume(volume: &Volume) -> String {
     match volume.limits == volume.own_limits {
         true => text(volume.limits),
         false => format!(
-            "{}; without its defaults: {}",
+            "{}; set on the volume itself, without inherited defaults: {}",
             text(volume.limits),
             text(volume.own_limits)
         ),

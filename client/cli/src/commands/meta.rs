@@ -24,60 +24,65 @@ use crate::serve::required;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MetaCommand {
-    /// Create a new cluster: make the directory of its first metadata server, and the credential with the cluster key
+    /// Initialize a new cluster
+    ///
+    /// Creates the data directory of the first metadata server, and a credential that contains the cluster key.
     Init(InitMeta),
     /// List all metadata servers
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn meta list")]
     List,
-    /// Remove a metadata server for good: its process ends, and its number is never used again
+    /// Permanently remove a metadata server; its process exits, and its ID is never reused
     Remove(RemoveMeta),
-    /// Write the metadata to a file
+    /// Back up the cluster metadata to a file
     Backup(BackupMeta),
-    /// Bring lost metadata back: from the devices alone, with a backup, or with one surviving server
+    /// Recover lost metadata from the devices alone, with a backup, or with one surviving server
     Recover(RecoverMeta),
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-It writes the file of --credential. Keep a copy of that file outside the cluster.
+Writes a new credential file to the path given with --credential. Keep a copy of that file outside the cluster.
 
 Example:
   cairn meta init --dir /var/lib/cairn/meta --advertise 10.0.0.1:7401 --credential meta.cairn")]
 pub(crate) struct InitMeta {
     #[command(flatten)]
     pub(crate) server: FirstServer,
-    /// The name of the credential [default: meta-N]
+    /// Name of the new credential [default: meta-N]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Roles beside meta, for programs with the library. Nodes and exports need files of their own
+    /// Roles to grant in addition to meta, for programs that use the client library. Nodes and exports need their own
+    /// credential files
     #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
     pub(crate) roles: Vec<Role>,
-    /// A DNS name or IP address under which NBD clients reach this host; may be repeated
+    /// DNS name or IP address that NBD clients use to reach this host; may be repeated
     #[arg(long = "host", value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct FirstServer {
-    /// The server's number [default: 1]
+    /// ID of the metadata server [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) id: Option<u64>,
-    /// Where the server keeps its log and state
+    /// Data directory for the metadata server's Raft log and state
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// How others reach the server
+    /// Address that clients and other servers use to reach this metadata server
     #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
     pub(crate) advertise: Option<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "It may lead, or be gone. It is refused when too few of those that are left would answer. Before it is removed a successor is added:\n`cairn serve meta --join` starts one.\n\nExample:\n  cairn meta remove 2 --yes"
+    after_help = "The server may be the leader, or down. Removal is refused if too few of the remaining servers are \
+         reachable.\nTo replace a server, first add the new one with `cairn serve meta --join`.\n\nExample:\n  cairn \
+         meta remove 2 --yes"
 )]
 pub(crate) struct RemoveMeta {
-    /// Its number
+    /// ID of the metadata server
     pub(crate) id: u64,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -94,7 +99,7 @@ impl Server {
         let section = config.meta.clone().unwrap_or_default();
         let dir = required(
             args.dir.clone().or(section.dir),
-            "the directory",
+            "the metadata server's data directory",
             "--dir DIR",
             "dir = \"DIR\"",
         )?;
@@ -106,7 +111,7 @@ impl Server {
             .or(listen.map(|listen| listen.to_string()));
         let address = required(
             address,
-            "the server's address",
+            "the metadata server's address",
             "--advertise HOST:PORT",
             "advertise = \"HOST:PORT\"",
         )?;
@@ -121,9 +126,14 @@ impl Server {
     /// `bootstrap` to the metadata server's data directory. Fails if `path` already exists.
     pub(super) fn store(&self, bootstrap: Bootstrap, credential: &Credential, path: &Path) -> Result<(), Failure> {
         if path.symlink_metadata().is_ok() {
-            let what = format!("{} exists already, and may hold the key of a cluster", path.display());
-            return Err(Failure::new(FailureKind::Exists, what)
-                .hint("To add a server to that cluster, run `cairn serve meta --join`. Else name another file."));
+            let what = format!(
+                "{} already exists and may contain the cluster key of an existing cluster",
+                path.display()
+            );
+            return Err(Failure::new(FailureKind::Exists, what).hint(
+                "To add a server to that cluster, run `cairn serve meta --join`. Otherwise, choose another \
+                     credential file.",
+            ));
         }
         if path.starts_with(&self.dir) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
@@ -148,7 +158,7 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let path = credential_path(global, &config);
     let path = required(
         path,
-        "where to write the credential",
+        "the path for the new credential file",
         "--credential FILE",
         "credential = \"FILE\"",
     )?;
@@ -163,9 +173,8 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let created = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
     output::show(global.json, &created, || {
         format!(
-            "created cluster {cluster}\n\
-             {path} has the cluster key: keep a copy of it outside the cluster\n\
-             start the server: cairn serve meta --dir {} --listen {address} --credential {}\n",
+            "created cluster {cluster}\n{path} contains the cluster key: keep a copy of it outside the \
+             cluster\nstart the server: cairn serve meta --dir {} --listen {address} --credential {}\n",
             quote_path(dir.to_string()),
             quote_path(&path)
         )
@@ -196,7 +205,7 @@ pub(super) fn table(status: &ClusterStatus) -> String {
     for member in &status.members {
         let leads = member.state() == State::Up && status.leader_id == Some(member.id);
         let state = if leads {
-            "leads".to_string()
+            "leader".to_string()
         } else {
             health::state(member.state())
         };
@@ -225,21 +234,22 @@ fn remove(global: &Global, status: &ClusterStatus, args: &RemoveMeta) -> Result<
 fn find(status: &ClusterStatus, id: u64) -> Result<&Member, Failure> {
     let member = status.members.iter().find(|member| member.id == id);
     member.ok_or_else(|| {
-        Failure::new(FailureKind::NotFound, format!("there is no metadata server {id}"))
-            .hint("`cairn meta list` shows those that exist.")
+        Failure::new(FailureKind::NotFound, format!("metadata server {id} not found"))
+            .hint("Run `cairn meta list` to list the metadata servers.")
     })
 }
 
 fn removal_prompt(status: &ClusterStatus, member: &Member) -> String {
     let left = status.members.len() as u64 - 1;
     let state = match member.state() {
-        State::Down => ", which is down",
-        _ if status.leader_id == Some(member.id) => ", which leads",
+        State::Down => " (currently down)",
+        _ if status.leader_id == Some(member.id) => " (the current leader)",
         _ => "",
     };
     let Member { id, address, .. } = member;
     format!(
-        "Remove metadata server {id} at {address}{state}, for good? {} may be down of the {left} that are left",
+        "Permanently remove metadata server {id} at {address}{state}? Quorum will then tolerate the failure of {} of \
+         the remaining {left}",
         tolerated_failures(left)
     )
 }
@@ -253,8 +263,8 @@ fn removal_message(removed: &admin::RemoveMemberResponse) -> String {
     let left = removed.members.len() as u64;
     let addresses: Vec<&str> = removed.members.iter().map(|member| member.address.as_str()).collect();
     format!(
-        "metadata server {} is removed, and its process ends: {} left, of which {} may be down\n\
-         credential files should list: {}\n",
+        "removed metadata server {}; its process will exit: {} left, of which {} can fail without losing \
+         quorum\nupdate the metadata server addresses in the credential files to: {}\n",
         removed.id,
         count(left, "metadata server"),
         tolerated_failures(left),

@@ -19,6 +19,7 @@ pub(crate) mod key;
 mod limit;
 pub(crate) mod meta;
 pub(crate) mod node;
+mod owner;
 pub(crate) mod problems;
 pub(crate) mod profile;
 pub(crate) mod progress;
@@ -121,7 +122,7 @@ fn size_if_known(bytes: Option<u64>) -> String {
 
 /// Parses a label argument of the form `KEY=VALUE`.
 pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, as tier=gold")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as tier=gold")?;
     Ok((key.to_string(), value.to_string()))
 }
 

@@ -16,92 +16,95 @@ pub(crate) enum NodeCommand {
     /// List all storage nodes
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn node list")]
     List,
-    /// Show one storage node and its devices
+    /// Show details of a storage node and its devices
     Show(ShowNode),
-    /// Change the labels of a node, by which profiles choose it
+    /// Change a node's labels, which placement profiles use to select nodes
     Set(SetNode),
-    /// Scrub the devices of a node now: read and check all that they hold
+    /// Scrub a node's devices now: read all data and verify its checksums
     Scrub(ScrubNode),
-    /// Empty a node while it serves on: its replicas are made elsewhere, and it gets no new ones
+    /// Drain a node while it stays online: move its replicas elsewhere, and place no new ones on it
     Drain(DrainNode),
-    /// Let a node hold replicas again
+    /// Cancel a drain, so that the node accepts replicas again
     Undrain(UndrainNode),
-    /// Let a node be away for a while, without a rebuild or an alert
+    /// Put a node into maintenance mode: its downtime triggers no rebuilds or alerts
     Maintenance(MaintainNode),
-    /// Remove a node that holds nothing, with its devices
+    /// Remove an empty node and its devices from the cluster
     Remove(RemoveNode),
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn node show node-1")]
 pub(crate) struct ShowNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Every device is scrubbed now and then anyway. This begins at once, at the usual rate.\n\nExample:\n  cairn node scrub node-1\n  cairn node scrub node-1 --device 3f2a"
+    after_help = "Every device is also scrubbed periodically. This command starts a scrub now, at the normal \
+         rate.\n\nExample:\n  cairn node scrub node-1\n  cairn node scrub node-1 --device 3f2a"
 )]
 pub(crate) struct ScrubNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
-    /// Only this device: the start of its UUID; may be given more than once
+    /// Scrub only the device with this UUID or UUID prefix; may be repeated
     #[arg(long = "device", value_name = "UUID")]
     pub(crate) devices: Vec<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "No volume has fewer replicas at any time. It is refused if some replica has no place elsewhere. When `cairn status` says that the\nnode holds nothing, stop it, and run `cairn node remove`.\n\nExample:\n  cairn node drain node-1 --yes"
+    after_help = "Redundancy is never reduced during a drain. The drain is refused if a replica can't be placed on \
+        another node.\nWhen `cairn status` shows that the node is empty, stop it and run `cairn node \
+        remove`.\n\nExample:\n  cairn node drain node-1 --yes"
 )]
 pub(crate) struct DrainNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Balancing then fills it again.\n\nExample:\n  cairn node undrain node-1")]
+#[command(after_help = "Balancing then moves replicas back onto the node.\n\nExample:\n  cairn node undrain node-1")]
 pub(crate) struct UndrainNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Maintenance ends when the node was stopped and is back, or when the time is over. It is refused with code 6 if a volume
-would stop without the node. Other nodes in maintenance count as stopped.
+Maintenance ends when the node has restarted and is back online, or when the time expires. The command exits with
+code 6 if a volume would be unavailable without the node. Other nodes in maintenance are counted as stopped.
 
 Examples:
   cairn node maintenance node-1 2h
   cairn node maintenance node-1 --end")]
 pub(crate) struct MaintainNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
-    /// For how long at the most, as 30m or 2h; up to 7d
+    /// Maximum duration of the maintenance, such as 30m or 2h; up to 7d
     #[arg(required_unless_present = "end")]
     pub(crate) time: Option<Span>,
-    /// End the maintenance now
+    /// End maintenance mode now
     #[arg(long, conflicts_with_all = ["time", "force"])]
     pub(crate) end: bool,
-    /// Even if a volume would stop without the node
+    /// Enter maintenance even if stopping the node would make a volume unavailable
     #[arg(long)]
     pub(crate) force: bool,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Drain the node first. Its devices can't be used again until they are formatted.
+Drain the node first. Its devices must be reformatted before they can be used again.
 
 Example:
   cairn node remove node-1 --yes")]
 pub(crate) struct RemoveNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -109,10 +112,11 @@ pub(crate) struct RemoveNode {
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(
-    after_help = "Replicas whose profile needs a removed label move away.\n\nExample:\n  cairn node set node-1 --label tier=gold"
+    after_help = "Replicas whose profile requires a removed label are moved to other nodes.\n\nExample:\n  cairn \
+        node set node-1 --label tier=gold"
 )]
 pub(crate) struct SetNode {
-    /// Its name or number
+    /// Node name or ID
     pub(crate) node: String,
     /// Add or replace a label; may be repeated
     #[arg(long = "label", group = "change", value_name = "KEY=VALUE", value_parser = label)]
@@ -151,8 +155,8 @@ pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Fail
     let by_name = nodes.iter().find(|node| node.name == wanted);
     let by_id = || nodes.iter().find(|node| wanted.parse() == Ok(node.id));
     by_name.or_else(by_id).ok_or_else(|| {
-        Failure::new(FailureKind::NotFound, format!("there is no node `{wanted}`"))
-            .hint("`cairn node list` shows those that exist.")
+        Failure::new(FailureKind::NotFound, format!("node `{wanted}` not found"))
+            .hint("Run `cairn node list` to list the nodes.")
     })
 }
 
@@ -187,7 +191,7 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
     output::show(global.json, &Json(&result), || {
         let devices = count(result.devices.len() as u64, "device");
         let name = &node.name;
-        format!("{devices} of node {name} will be scrubbed: `cairn node show {name}` tells how far that is\n")
+        format!("scrub requested for {devices} of node {name}: run `cairn node show {name}` to see its progress\n")
     })
 }
 
@@ -203,15 +207,16 @@ fn to_scrub(node: &Node, wanted: &[String]) -> Result<Vec<String>, Failure> {
             _ => "more than one device",
         };
         let what = format!("node `{name}` has {message} in use whose UUID begins with `{wanted}`");
-        return Err(Failure::new(FailureKind::NotFound, what)
-            .hint(format!("`cairn node show {name} --json` tells them in full.")));
+        return Err(Failure::new(FailureKind::NotFound, what).hint(format!(
+            "Run `cairn node show {name} --json` to see the full device UUIDs."
+        )));
     }
     let uuids =
         Vec::from_iter(uuids().filter(|uuid| wanted.is_empty() || wanted.iter().any(|it| uuid.starts_with(it))));
     match uuids.is_empty() {
         true => Err(Failure::new(
             FailureKind::NotFound,
-            format!("node `{name}` has no device in use"),
+            format!("node `{name}` has no devices in use"),
         )),
         false => Ok(uuids),
     }
@@ -225,23 +230,24 @@ fn drain(global: &Global, node: &Node, drain: bool, yes: bool) -> Result<(), Fai
     }
     let doing = format!("{} node `{name}`", if drain { "drain" } else { "undrain" });
     let replicas = count(node.devices.iter().map(|device| device.groups).sum(), "replica");
-    let prompt = format!("Move the {replicas} of node {name} elsewhere, and put nothing new on it?");
+    let prompt =
+        format!("Drain node {name}? This moves its {replicas} to other nodes, and places no new replicas on it.");
     let result = call_confirmed(global, &doing, (&prompt, yes || node.draining), async |meta| {
         meta.drain_node(DrainNodeRequest { node_id, drain }).await
     })?;
     output::show(global.json, &Json(&result), || match drain {
         true => format!(
-            "node {name} is being drained ({}): `cairn status` tells how far that is\n",
+            "draining node {name} ({} to move): run `cairn status` to see the progress\n",
             count(result.replicas, "replica")
         ),
-        false => format!("node {name} may hold replicas again\n"),
+        false => format!("node {name} is no longer draining and accepts replicas again\n"),
     })
 }
 
 fn maintain(global: &Global, node: &Node, args: &MaintainNode) -> Result<(), Failure> {
     let doing = format!(
-        "{} the maintenance of node `{}`",
-        if args.end { "end" } else { "begin" },
+        "{} maintenance mode for node `{}`",
+        if args.end { "end" } else { "start" },
         node.name
     );
     if !args.end {
@@ -263,7 +269,7 @@ pub(super) fn maintenance_line(
     }: &Maintenance,
 ) -> String {
     match until_unix_ms.map(utc) {
-        Some(until) => format!("node {node} is in maintenance until it starts again, or until {until}\n"),
+        Some(until) => format!("node {node} is in maintenance until it restarts, or until {until} at the latest\n"),
         None => format!("node {node} is not in maintenance\n"),
     }
 }
@@ -271,12 +277,12 @@ pub(super) fn maintenance_line(
 fn remove(global: &Global, Node { id, name, .. }: &Node, yes: bool) -> Result<(), Failure> {
     explain::preview(global, explain::stop_request(vec![*id]))?;
     let doing = format!("remove node `{name}`");
-    let prompt = format!("Remove node {name} and its devices for good?");
+    let prompt = format!("Permanently remove node {name} and its devices from the cluster?");
     let removed = call_confirmed(global, &doing, (&prompt, yes), async |meta| {
         meta.remove_node(RemoveNodeRequest { node_id: *id }).await
     })?;
     output::show(global.json, &Json(&removed), || {
-        format!("removed node {name}: its credential stays valid until `cairn access revoke`\n")
+        format!("removed node {name}: its credential remains valid until you revoke it with `cairn access revoke`\n")
     })
 }
 
@@ -300,7 +306,7 @@ pub(super) fn location(location: &Option<Location>) -> String {
 
 fn table(nodes: &[Node]) -> String {
     if nodes.is_empty() {
-        return "there is no storage node: `cairn serve node --help` tells how to start one\n".to_string();
+        return "no storage nodes: see `cairn serve node --help` for how to start one\n".to_string();
     }
     let mut table = Table::new(&[
         "NAME", "STATE", "DEVICES", "SIZE", "USED", "GROUPS", "LOCATION", "VERSION",
@@ -345,10 +351,10 @@ fn describe(node: &Node) -> String {
                 WriteCache::Unspecified => "?",
                 WriteCache::Volatile => "volatile",
                 WriteCache::None => "none",
-                WriteCache::VolatileByOperator => "volatile, as told",
+                WriteCache::VolatileByOperator => "volatile (configured)",
                 // In capitals to draw attention: flushes are skipped only because the operator declared that there is
                 // no volatile cache.
-                WriteCache::NoneByOperator => "NONE, as told",
+                WriteCache::NoneByOperator => "NONE (configured)",
             },
             &device.scrub.map_or("?".into(), scrub_progress),
             &device.scrub.map_or("?".into(), damage),
@@ -363,7 +369,7 @@ fn describe(node: &Node) -> String {
 
 fn scrub_progress(scrub: DeviceScrub) -> String {
     match (scrub.pass, scrub.under_way) {
-        (0, _) => "not yet".to_string(),
+        (0, _) => "never run".to_string(),
         (pass, false) => format!("pass {pass} done"),
         (pass, true) => format!(
             "pass {pass} {}",
@@ -376,7 +382,7 @@ fn damage(scrub: DeviceScrub) -> String {
     match (scrub.damaged_blocks, scrub.damaged_metadata) {
         (0, 0) => "none".to_string(),
         (blocks, 0) => format!("{blocks} blocks"),
-        (blocks, metadata) => format!("{blocks} blocks, {metadata} of its own"),
+        (blocks, metadata) => format!("{blocks} data blocks, {metadata} metadata"),
     }
 }
 

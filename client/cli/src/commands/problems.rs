@@ -13,25 +13,25 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum HealthCommand {
-    /// List the problems with severity, subject and age, and the mutes
+    /// List health problems with their severity, subject and age, and active mutes
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn health list")]
     List,
-    /// Keep a problem out of `status --check` and out of alerts, until it gets worse
+    /// Mute a problem: exclude it from `status --check` and from alerts, unless it gets worse
     #[command(after_help = "Example:\n  cairn health mute node-down:host-2 4h --why 'waits for a power supply'")]
     Mute {
-        /// CODE:SUBJECT, or CODE for all subjects that have the problem now
+        /// Problem to mute: CODE:SUBJECT, or CODE for all subjects that currently have the problem
         #[arg(value_parser = parse)]
         problem: (String, String),
-        /// For how long: 1s to 366d
+        /// Duration of the mute: 1s to 366d
         time: Span,
-        /// The reason, for the next operator
+        /// Reason for the mute, shown to other operators
         #[arg(long, value_name = "TEXT")]
         why: String,
     },
-    /// End a mute
+    /// Unmute a problem
     #[command(after_help = "Example:\n  cairn health unmute node-down:host-2")]
     Unmute {
-        /// CODE:SUBJECT or CODE, as it was muted
+        /// Problem to unmute: CODE:SUBJECT or CODE, exactly as it was muted
         #[arg(value_parser = parse)]
         problem: (String, String),
     },
@@ -43,7 +43,7 @@ fn parse(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once(':') {
         None => Ok((text.into(), String::new())),
         // An unset variable in a script must not mute all subjects.
-        Some((_, "")) => Err("write the subject after the colon, as node-down:host-2"),
+        Some((_, "")) => Err("expected a subject after the colon, such as node-down:host-2"),
         Some((code, subject)) => Ok((code.into(), subject.into())),
     }
 }
@@ -69,15 +69,19 @@ pub(crate) fn run(global: &Global, command: &HealthCommand) -> Result<(), Failur
             let name = name(&mute.code, &mute.subject);
             let until = utc(mute.until_unix_ms);
             output::show(global.json, &Json(&mute), || {
-                format!("{name} is muted until {until}, or until it gets worse\n")
+                format!("health problem {name} is muted until {until}, or until it gets worse\n")
             })
         }
         HealthCommand::Unmute { problem } => {
             let (code, subject) = problem.clone();
             let name = name(&code, &subject);
             let request = UnmuteProblemRequest { code, subject };
-            let response = call(global, "end the mute", async |meta| meta.unmute_problem(request).await)?;
-            output::show(global.json, &Json(&response), || format!("{name} is no longer muted\n"))
+            let response = call(global, "unmute the problem", async |meta| {
+                meta.unmute_problem(request).await
+            })?;
+            output::show(global.json, &Json(&response), || {
+                format!("health problem {name} is no longer muted\n")
+            })
         }
     }
 }
@@ -100,12 +104,12 @@ fn list(global: &Global) -> Result<(), Failure> {
 }
 
 fn describe(all: &Problems) -> String {
-    let mut table = Table::new(&["SEVERITY", "PROBLEM", "FOR", "MESSAGE"]);
+    let mut table = Table::new(&["SEVERITY", "PROBLEM", "AGE", "MESSAGE"]);
     for it in all.problems.iter().chain(&all.notices) {
         let age = it.since_unix_ms.map_or("-".into(), |ms| ago(since(ms)));
         table.row([severity(it), &name(&it.code, &it.subject), &age, &it.message]);
     }
-    let mut mutes = Table::new(&["MUTED", "UNTIL", "BY", "WHY"]);
+    let mut mutes = Table::new(&["MUTED", "UNTIL", "BY", "REASON"]);
     for it in &all.mutes {
         mutes.row([&name(&it.code, &it.subject), &utc(it.until_unix_ms), &it.by, &it.why]);
     }

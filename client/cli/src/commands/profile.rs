@@ -14,46 +14,46 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ProfileCommand {
-    /// Create a profile. It is refused if too few devices fit
+    /// Create a placement profile; fails if too few devices match it
     #[command(after_help = "Example:\n  cairn profile create gold --medium nvme --label tier=gold")]
     Create(SetProfile),
-    /// List all profiles
+    /// List all placement profiles
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn profile list")]
     List,
-    /// Change a profile. The replicas of its volumes follow in the background
+    /// Modify a profile; the replicas of its volumes are moved in the background
     #[command(after_help = "Example:\n  cairn profile set gold --failure-domain rack")]
     Set {
         #[command(flatten)]
         profile: SetProfile,
-        /// Do not ask for this label any more; may be repeated
+        /// Stop requiring this node label; may be repeated
         #[arg(long = "remove-label", value_name = "KEY")]
         remove_labels: Vec<String>,
     },
-    /// Delete a profile that no volume has
+    /// Delete a profile that no volume uses
     #[command(visible_alias = "rm", after_help = "Example:\n  cairn profile delete gold")]
     Delete {
-        /// Its name
+        /// Profile name
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct SetProfile {
-    /// Its name: letters, digits, `-`, `_` and `.`, up to 64
+    /// Profile name: up to 64 letters, digits, `-`, `_` and `.`
     name: String,
-    /// Only devices of this medium
+    /// Place replicas only on devices of this medium
     #[arg(long, value_parser = ["nvme", "ssd", "hdd", "file", "any"])]
     medium: Option<String>,
-    /// Only nodes with this label; may be repeated
+    /// Place replicas only on nodes with this label; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Replicas of new volumes; 3 at first
+    /// Number of replicas for new volumes; 3 in a new profile
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
-    /// Durable replicas that acknowledge a write to new volumes; a majority unless told otherwise
+    /// For new volumes: number of replicas that must persist a write before it is acknowledged; by default a majority
     #[arg(long, value_name = "N")]
     write_quorum: Option<u32>,
-    /// What the replicas of a block must not share; a host at first
+    /// Failure domain across which replicas are spread; host in a new profile
     #[arg(long, value_enum)]
     failure_domain: Option<DomainArg>,
     #[command(flatten)]
@@ -96,7 +96,8 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
     output::show(global.json, &Json(&profile), || {
         let mut text = table(std::slice::from_ref(&profile));
         if profile.volumes > 0 {
-            text += "Replicas that do not fit move in the background: `cairn explain heal` shows them.\n";
+            text += "Replicas that do not match the profile are moved in the background: `cairn explain heal` lists \
+                 them.\n";
             if args.replicas.or(args.write_quorum).is_some() {
                 text += "Existing volumes keep their number of replicas and their write quorum.\n";
             }
@@ -107,7 +108,7 @@ fn set(global: &Global, args: &SetProfile, create: bool, remove_labels: &[String
 
 fn table(profiles: &[Profile]) -> String {
     if profiles.is_empty() {
-        return "there is no profile: `cairn profile create NAME` makes one\n".to_string();
+        return "no profiles: create one with `cairn profile create NAME`\n".to_string();
     }
     let headings = [
         "NAME",

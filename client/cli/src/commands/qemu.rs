@@ -94,13 +94,15 @@ async fn run(verb: &str, flags: &[&str], files: [&OsStr; 2]) -> Result<(), Failu
     let ended = async { command.spawn()?.wait_with_output().await }
         .await
         .map_err(|error| {
-            Failure::failed(format!("this format needs `qemu-img`, which can't be run: {error}"))
-                .hint("Install the package qemu-utils (Debian, Ubuntu) or qemu-img (Fedora, RHEL).")
+            Failure::failed(format!(
+                "this image format requires `qemu-img`, which could not be run: {error}"
+            ))
+            .hint("Install the package qemu-utils (Debian, Ubuntu) or qemu-img (Fedora, RHEL).")
         })?;
     if !ended.status.success() {
         let said = String::from_utf8_lossy(&ended.stderr).replace(char::is_control, " ");
         return Err(Failure::failed(format!(
-            "`qemu-img {verb}` has failed ({}): {}",
+            "`qemu-img {verb}` failed ({}): {}",
             ended.status,
             said.trim()
         )));

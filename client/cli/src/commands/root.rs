@@ -18,14 +18,15 @@ use crate::output;
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Run it on a metadata host. Revoke a stolen host's credential first. Copy each new file by hand over the old file of its
-owner. Guests go on meanwhile. `cairn access list` names who is missing.
+Run this on a metadata server host. If a host was stolen, revoke its credential first. Manually copy each new
+credential file over the old file on its host. Guest I/O continues during the rotation. `cairn access list` shows
+which credentials the rotation is still waiting for.
 
 Examples:
   cairn access rotate-root --out new-root
   cairn access rotate-root --finish")]
 pub(crate) struct RotateRoot {
-    /// Begin: make this directory, with a file for each credential that has role meta
+    /// Start the rotation: create this directory, with a new file for each credential that has the meta role
     #[arg(
         long,
         value_name = "DIR",
@@ -33,10 +34,10 @@ pub(crate) struct RotateRoot {
         conflicts_with = "finish"
     )]
     pub(crate) out: Option<PathBuf>,
-    /// Wait until nobody needs the old root, then end it
+    /// Finish the rotation: wait until the old root certificate is no longer needed, then retire it
     #[arg(long)]
     pub(crate) finish: bool,
-    /// Do not wait for this credential or node, which is then shut out until it gets a new file; may be repeated
+    /// Do not wait for this credential or node; it is locked out until it gets a new credential file. May be repeated
     #[arg(long, value_name = "NAME", conflicts_with = "out")]
     pub(crate) without: Vec<String>,
 }
@@ -49,7 +50,7 @@ pub(super) fn progress(rotation: &admin::RootRotation) -> String {
         missing => missing.join(", "),
     };
     format!(
-        "the root is being replaced: step {} of 3 waits for {next}",
+        "root CA rotation in progress: step {} of 3 is waiting for {next}",
         rotation.step
     )
 }
@@ -66,12 +67,15 @@ impl AccessSession {
     /// per metadata server, before registering its public key with the cluster, so that the rotation never depends on a
     /// key that was not saved.
     async fn begin_root(&self, dir: &Path) -> Result<(), Failure> {
-        let failed = || self.map_error("replace the root".to_string());
+        let failed = || self.map_error("rotate the root CA".to_string());
         let all = self.meta.all_principals().await.map_err(failed())?;
         let owners = Vec::from_iter(all.principals.iter().filter(|it| has(it, Role::Meta)));
         if all.root_rotation.is_some_and(|rotation| rotation.step == 2) {
-            return Err(Failure::new(FailureKind::Refused, "a new root signs already")
-                .hint("Run `cairn access rotate-root --finish` first."));
+            return Err(Failure::new(
+                FailureKind::Refused,
+                "a root CA rotation is already in progress, and the new CA is signing certificates",
+            )
+            .hint("Run `cairn access rotate-root --finish` first."));
         }
         self.meta.follow_root(&[]).await.map_err(failed())?;
         let own = self
@@ -79,17 +83,20 @@ impl AccessSession {
             .refreshed(&self.meta.identity().roots(), None)
             .unwrap_or_else(|| self.credential.clone());
         let old = own.old_cluster_key.clone().or(own.cluster_key.clone()).ok_or_else(|| {
-            Failure::new(FailureKind::Denied, format!("`{}` lacks the cluster key", own.name))
-                .hint("Run this on a metadata host.")
+            Failure::new(
+                FailureKind::Denied,
+                format!("credential `{}` does not contain the cluster key", own.name),
+            )
+            .hint("Run this command on a metadata server host.")
         })?;
         if owners.is_empty() {
-            return Err(Failure::new(FailureKind::Refused, "no credential has role meta")
+            return Err(Failure::new(FailureKind::Refused, "no credential has the role `meta`")
                 .hint("Run `cairn access create NAME --role meta` first."));
         }
         DirBuilder::new()
             .mode(0o700)
             .create(dir)
-            .map_err(|error| Failure::unwritable(dir, &error).hint("Name a directory that does not exist yet."))?;
+            .map_err(|error| Failure::unwritable(dir, &error).hint("Specify a directory that does not exist yet."))?;
         let new = ClusterKey(*random());
         let authority = Authority::new(own.cluster, &new);
         let roots = Roots(vec![old.root().public(), new.root().public()]);
@@ -125,9 +132,9 @@ impl AccessSession {
         self.meta.rotate_root(request).await.map_err(failed())?;
         output::show(self.json, &json!({ "files": files }), || {
             format!(
-                "wrote the new cluster key to {}\n\
-                 1. copy each file over the old file of its owner, and send SIGHUP to the metadata server there\n\
-                 2. cairn access rotate-root --finish\n",
+                "wrote credential files with the new cluster key: {}\n1. on each metadata server host, replace the \
+                 old credential file with its new one, and send SIGHUP to the metadata server\n2. run `cairn access \
+                 rotate-root --finish`\n",
                 files.join(", ")
             )
         })
@@ -135,7 +142,7 @@ impl AccessSession {
 
     async fn finish_root(&self, without: &[String]) -> Result<(), Failure> {
         let mut said = String::new();
-        let failed = || self.map_error("finish replacing the root".to_string());
+        let failed = || self.map_error("finish the root CA rotation".to_string());
         if self
             .meta
             .all_principals()
@@ -146,8 +153,9 @@ impl AccessSession {
         {
             self.refresh_file().await?;
             return Err(
-                Failure::new(FailureKind::Refused, "no replacement of the root is under way").hint(
-                    "`cairn events` shows whether one has ended. Begin one with `cairn access rotate-root --out DIR`.",
+                Failure::new(FailureKind::Refused, "no root CA rotation is in progress").hint(
+                    "Check `cairn events` to see whether a rotation has already finished. Start one with `cairn \
+                     access rotate-root --out DIR`.",
                 ),
             );
         }
@@ -161,8 +169,8 @@ impl AccessSession {
             if rotation.step == 0 {
                 self.refresh_file().await?;
                 return output::show(self.json, &Json(&rotation), || {
-                    "the cluster has one root; older cluster keys open nothing\n\
-                     keep a new copy of a metadata server's credential, and a new backup, outside the cluster\n"
+                    "root CA rotation finished: older cluster keys no longer grant access\nstore a new copy of a \
+                     metadata server's credential file, and a new metadata backup, outside the cluster\n"
                         .to_string()
                 });
             }
@@ -178,14 +186,7 @@ impl AccessSession {
         let path = self.path.display().to_string();
         let changed = self.refresh_file().await?;
         output::show(self.json, &json!({ "file": path, "changed": changed }), || {
-            format!(
-                "{path} {}\n",
-                if changed {
-                    "was brought up to date"
-                } else {
-                    "is up to date"
-                }
-            )
+            format!("{path} {}\n", if changed { "was updated" } else { "is up to date" })
         })
     }
 
@@ -201,9 +202,9 @@ impl AccessSession {
             .authority()
             .is_some_and(|own| own.root().public() != key.roots().newest())
         {
-            let what = format!("{} has the old cluster key", self.path.display());
+            let what = format!("{} still contains the old cluster key", self.path.display());
             return Err(Failure::new(FailureKind::Refused, what)
-                .hint("Copy the file of `cairn access rotate-root --out` there."));
+                .hint("Replace it with the new credential file written by `cairn access rotate-root --out`."));
         }
         let next = file.refreshed(key.roots(), Some(key.certificate()));
         if let Some(next) = &next {

@@ -14,51 +14,52 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ScheduleCommand {
-    /// Add a schedule, or replace the one of this name
+    /// Create a schedule, or replace the schedule with the same name
     #[command(after_help = "\
-The first snapshot comes at once. None is taken while nobody has used the volume since the last one.
+The first snapshot is taken immediately. A snapshot is skipped if the volume has not been used since the previous
+one.
 
 Example:
   cairn schedule set hourly --volume demo --every 1h --keep 24
   cairn schedule set daily --label tier=gold --every 1d --keep 7
   cairn schedule set nightly --label tier=gold --every 1d --keep 30 --to local")]
     Set {
-        /// A name for the schedule
+        /// Schedule name
         name: String,
-        /// For this volume
+        /// Apply the schedule to this volume
         #[arg(long, required_unless_present = "label")]
         volume: Option<String>,
-        /// For all volumes that have this label, now or later
+        /// Apply the schedule to all current and future volumes with this label
         #[arg(long, value_name = "KEY=VALUE", value_parser = label, conflicts_with = "volume")]
         label: Option<(String, String)>,
-        /// The time between two snapshots, as 15m, 1h or 7d
+        /// Interval between snapshots or backups, such as 15m, 1h or 7d
         #[arg(long, value_name = "TIME")]
         every: Span,
-        /// How many of its snapshots or backups stay; older ones are deleted
+        /// Number of snapshots or backups to retain; older ones from this schedule are deleted
         #[arg(long, value_name = "N")]
         keep: u32,
-        /// Lock each snapshot for this time, as 30d. Nobody can delete it earlier
+        /// Lock each snapshot against deletion for this duration, such as 30d
         #[arg(long, value_name = "TIME")]
         lock: Option<Span>,
-        /// Freeze the guest's file systems for each snapshot, through libvirt and the guest agent
+        /// Freeze the guest's file systems for each snapshot, using libvirt and the guest agent
         #[arg(long)]
         freeze: bool,
-        /// Make backups in this store instead of snapshots. With `--volume _metadata`: of the cluster's metadata
+        /// Create backups in this store instead of snapshots. With `--volume _metadata`, back up the cluster metadata
         #[arg(long, value_name = "STORE", conflicts_with = "lock")]
         to: Option<String>,
     },
     /// List all schedules
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
     List,
-    /// Remove a schedule; its snapshots stay
+    /// Remove a schedule; its existing snapshots are kept
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  cairn schedule remove hourly --volume demo"
     )]
     Remove {
-        /// Its name
+        /// Schedule name
         name: String,
-        /// The volume that it stands on; none for the schedule of a label
+        /// Volume that the schedule applies to; omit for a label-based schedule
         #[arg(long)]
         volume: Option<String>,
     },
@@ -100,14 +101,14 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             let known = &find(global, name, volume.as_deref())?.ok_or_else(|| {
                 let on = volume
                     .as_ref()
-                    .map_or("a label".into(), |volume| format!("volume `{volume}`"));
-                Failure::new(FailureKind::NotFound, format!("there is no schedule `{name}` on {on}"))
-                    .hint("See `cairn schedule list`. The schedule of a volume needs --volume NAME.")
+                    .map_or("any label".into(), |volume| format!("volume `{volume}`"));
+                Failure::new(FailureKind::NotFound, format!("no schedule `{name}` found for {on}"))
+                    .hint("See `cairn schedule list`. For a schedule that is set on a volume, add --volume NAME.")
             })?;
             change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
             output::show(global.json, &Json(known), || {
                 let made = known.store.as_ref().map_or("snapshots", |_| "backups");
-                format!("removed schedule {name}; its {made} stay\n")
+                format!("removed schedule {name}; the {made} that it created are kept\n")
             })
         }
     }
@@ -133,10 +134,10 @@ fn check_makes_no_backups(global: &Global, name: &str, volume: Option<&str>) -> 
         .map_or(Ok(()), |store| {
             Err(Failure::new(
                 FailureKind::Refused,
-                format!("schedule `{name}` makes backups in store {store}"),
+                format!("schedule `{name}` creates backups in store {store}, but --to was not specified"),
             )
             .hint(format!(
-                "Add `--to {store}`. For snapshots instead, remove the schedule first."
+                "Add `--to {store}`. To take only snapshots instead, remove the schedule first."
             )))
         })
 }
@@ -173,10 +174,12 @@ async fn all(meta: &MetaClient) -> Result<Schedules, ClientError> {
 
 fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
-        return "there is no schedule: `cairn schedule set` makes one\n".to_string();
+        return "no schedules: create one with `cairn schedule set`\n".to_string();
     }
-    let mut table =
-        Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE", "TO"]).right(&[3, 4, 5]);
+    let mut table = Table::new(&[
+        "SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP", "LOCK", "FREEZE", "STORE",
+    ])
+    .right(&[3, 4, 5]);
     for it in schedules {
         let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([

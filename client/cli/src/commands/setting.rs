@@ -16,13 +16,13 @@ pub(crate) enum SettingCommand {
     /// List all settings
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn setting list")]
     List,
-    /// Change a setting, at once and for all metadata servers
+    /// Change a cluster-wide setting, with immediate effect
     #[command(after_help = "Example:\n  cairn setting set rebuild-after 30m")]
     Set {
-        /// Which one
+        /// Setting name
         #[arg(value_enum)]
         name: Setting,
-        /// Its new value
+        /// New value
         value: String,
     },
 }
@@ -30,21 +30,24 @@ pub(crate) enum SettingCommand {
 /// A setting of the cluster.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub(crate) enum Setting {
-    /// How long a device may be down before its replicas are rebuilt elsewhere: 1s to 30d; default 10m
+    /// How long a device can be down before its replicas are rebuilt on other devices: 1s to 30d; default 10m
     RebuildAfter,
-    /// How long a deleted volume stays in the trash
+    /// How long a deleted volume is kept in the trash
     TrashKeep,
-    /// How long a device must be slow to have the problem device-slow: 5s to 7d; default 5m
+    /// How long a device must be slow before the health problem device-slow is raised: 5s to 7d; default 5m
     SlowAfter,
-    /// How long an export must be silent before a block device or a repair takes its volumes: 5s to 7d; default 1m
+    /// How long an export must be unreachable before a block device or a repair can take over its volumes: 5s to 7d;
+    /// default 1m
     DeadAfter,
-    /// How long you can go back after the last host was upgraded: up to 366d, or never to finish by hand; default 1d
+    /// How long a downgrade remains possible after the last host was upgraded: up to 366d, or never to finalize
+    /// upgrades manually; default 1d
     FinishUpgradeAfter,
-    /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
+    /// Whether trashed volumes and scheduled snapshots may be deleted early to free space on a full device: on or off;
+    /// default off
     PurgeWhenFull,
-    /// How many times their capacity the devices of a medium may promise to volumes: 0.1 to 1000; default 4
+    /// Maximum ratio of provisioned space to device capacity, per medium: 0.1 to 1000; default 4
     Overcommit,
-    /// What becomes of a volume beyond that: refuse or warn; default refuse, and warn in `cairn dev`
+    /// Action when a volume would exceed the overcommit ratio: refuse or warn; default refuse, or warn in `cairn dev`
     OnOvercommit,
 }
 
@@ -73,12 +76,12 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                 (Setting::Overcommit, _) => {
                     let factor: f64 = value
                         .parse()
-                        .map_err(|_| Failure::usage("overcommit is a factor, as 4 or 1.5"))?;
+                        .map_err(|_| Failure::usage("overcommit must be a number, such as 4 or 1.5"))?;
                     change.overcommit_percent = Some((factor * 100.0).round() as u32);
                 }
                 (Setting::OnOvercommit, "refuse" | "warn") => change.refuse_overcommit = Some(value == "refuse"),
-                (Setting::OnOvercommit, _) => return Err(Failure::usage("on-overcommit is `refuse` or `warn`")),
-                (Setting::PurgeWhenFull, _) => return Err(Failure::usage("purge-when-full is `on` or `off`")),
+                (Setting::OnOvercommit, _) => return Err(Failure::usage("on-overcommit must be `refuse` or `warn`")),
+                (Setting::PurgeWhenFull, _) => return Err(Failure::usage("purge-when-full must be `on` or `off`")),
             }
             call(global, "change the setting", async |meta| {
                 meta.change_settings(admin::ChangeSettingsRequest { settings: Some(change) })

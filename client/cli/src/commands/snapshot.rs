@@ -17,65 +17,66 @@ use crate::output::{self, Table};
 
 /// Help text of `cairn snapshot`. A test runs the indented example commands in order.
 pub(crate) const SNAPSHOT_HELP: &str = "\
-A snapshot keeps a volume as it is at one instant, as a power cut would leave it. The guest goes on meanwhile.
-It is called VOLUME@NAME, and takes space only for what is overwritten later. Exports serve it as a read-only disk.
+A snapshot is a crash-consistent, point-in-time copy of a volume. The guest keeps running while it is taken.
+It is named VOLUME@NAME, and uses space only for data overwritten later. Exports serve it as a read-only disk.
 
-Take one, and look at it:
+Create a snapshot and list it:
   cairn snapshot create demo@monday
   cairn snapshot list demo
-Go back to it, after you have stopped the guest. That can be undone:
+Stop the guest, then roll back to the snapshot (this can be undone):
   cairn snapshot rollback demo@monday
-Make a new volume of it, which copies nothing:
+Clone it to a new volume, without copying data:
   cairn volume clone demo@monday test
-Write it to a file:
+Export it to an image file:
   cairn volume export demo@monday -o monday.qcow2
-Clean up. A clone needs its snapshot, so the clone goes first:
+Clean up. A clone depends on its snapshot, so delete the clone first:
   cairn volume delete test --now
   cairn snapshot delete demo@monday
 
-`cairn schedule --help` tells how to take snapshots regularly.";
+See `cairn schedule --help` for scheduled snapshots.";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum SnapshotCommand {
-    /// Take a snapshot, or those of several volumes at one instant
+    /// Create a snapshot of one volume, or of several volumes at the same point in time
     Create(CreateSnapshots),
-    /// List snapshots, the oldest first
+    /// List snapshots, oldest first
     #[command(
         visible_alias = "ls",
         after_help = "\
-NEW is what was written since the snapshot before. FREES is what deleting this one alone gives back.
-Both count one replica, and follow a change with a delay.
+WRITTEN is the data written since the previous snapshot. RECLAIMABLE is the space freed by deleting only this
+snapshot. Both are per replica, and are updated with a delay.
 
 Example:
   cairn snapshot list demo"
     )]
     List {
-        /// Only those of this volume
+        /// List only the snapshots of this volume
         volume: Option<String>,
     },
-    /// Set a volume back to a snapshot; newer snapshots stay
+    /// Roll a volume back to a snapshot; newer snapshots are kept
     Rollback(RollBack),
-    /// Keep a snapshot from being deleted, by anybody. A lock can only be made longer
+    /// Lock a snapshot against deletion; a lock can be extended, but not shortened or removed
     #[command(after_help = "Example:\n  cairn snapshot lock demo@monday --until 90d")]
     Lock {
-        /// The snapshot
+        /// Snapshot to lock
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// The time from now at which the lock ends, as 12h or 90d
+        /// Duration of the lock, counted from now, such as 12h or 90d
         #[arg(long, value_name = "TIME")]
         until: Span,
     },
-    /// Make a snapshot public, or private again
+    /// Make a snapshot public (readable by all tenants) or private
     #[command(after_help = "Example:\n  cairn snapshot set golden@v1 --public")]
     Set {
-        /// The snapshot
+        /// Snapshot to modify
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// Let all tenants read and clone it. With `false` their reads end, and their clones stay
+        /// Allow all tenants to read and clone the snapshot. With `false`, other tenants lose read access but keep
+        /// their existing clones
         #[arg(long, required = true, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         public: Option<bool>,
     },
-    /// Delete snapshots; the volume and its other snapshots stay as they are
+    /// Delete snapshots; the volume and its other snapshots are not affected
     #[command(visible_alias = "rm")]
     Delete(DeleteSnapshots),
 }
@@ -85,43 +86,44 @@ Example:
     after_help = "Example:\n  cairn snapshot create demo@monday\n  cairn snapshot create db@v2 log@v2 --expire 7d"
 )]
 pub(crate) struct CreateSnapshots {
-    /// A volume, and a name for its snapshot
+    /// Volume name and name of the new snapshot
     #[arg(required = true, value_name = "VOLUME@NAME")]
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// Delete it after this time, as 12h or 7d
+    /// Delete the snapshot automatically after this duration, such as 12h or 7d
     #[arg(long, value_name = "TIME")]
     pub(crate) expire: Option<Span>,
-    /// Freeze the guest's file systems meanwhile, through libvirt and the guest agent; at most for 10 s
+    /// Freeze the guest's file systems during the snapshot (for at most 10 s), using libvirt and the guest agent
     #[arg(long)]
     pub(crate) freeze: bool,
-    /// A note for programs; may be repeated
+    /// Label to set on the snapshot, for use by other tools; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
-    /// How long to wait if the volume's client has died
+    /// How long to wait for the snapshot if the client that has the volume attached has crashed
     #[arg(long, value_name = "TIME", default_value = "2m")]
     pub(crate) timeout: Span,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Stop the guest first. The present state stays for a day as the snapshot undone-TIME: roll back to that to undo it.
+Stop the guest first. The current contents are kept for one day as the snapshot undone-TIME: roll back to that
+snapshot to undo the rollback.
 
 Example:
   cairn snapshot rollback demo@monday")]
 pub(crate) struct RollBack {
-    /// One snapshot of each volume
+    /// Snapshots to roll back to, one per volume
     #[arg(required = true, value_name = "VOLUME@NAME")]
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Even when the volume is in use; the I/O of its guest fails from then on
+    /// Roll back even if the volume is in use; all further I/O of its guest fails
     #[arg(long)]
     pub(crate) force: bool,
-    /// Keep no snapshot of the present state
+    /// Do not keep a snapshot of the current state; the rollback cannot be undone
     #[arg(long)]
     pub(crate) no_undo: bool,
-    /// How long to wait until the replicas are equal
+    /// How long to wait for the replicas to be in sync
     #[arg(long, value_name = "TIME", default_value = "2m")]
     pub(crate) timeout: Span,
 }
@@ -129,22 +131,22 @@ pub(crate) struct RollBack {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn snapshot delete demo@monday\n  cairn snapshot delete --all demo")]
 pub(crate) struct DeleteSnapshots {
-    /// Snapshots or bookmarks
+    /// Snapshots or bookmarks to delete
     #[arg(required_unless_present = "all", value_name = "VOLUME@NAME")]
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// All snapshots and bookmarks of this volume
+    /// Delete all snapshots and bookmarks of this volume
     #[arg(long, value_name = "VOLUME", conflicts_with = "snapshots")]
     pub(crate) all: Option<String>,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Free the space, but keep a bookmark that the next incremental backup can start from
+    /// Free the snapshot's space, but keep a bookmark as the base for the next incremental backup
     #[arg(long)]
     pub(crate) keep_bookmark: bool,
-    /// If it has clones: hide it now, and delete it after the last one
+    /// If the snapshot has clones, hide it now and delete it when no clone depends on it any more
     #[arg(long, conflicts_with = "keep_bookmark")]
     pub(crate) when_unused: bool,
-    /// Even when somebody reads it, or a recovery of the metadata may have missed a clone
+    /// Delete the snapshot even if a client is reading it, or if a metadata recovery may have missed one of its clones
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -166,10 +168,14 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                     length_ms: until.as_ms(),
                 };
                 let response = meta.lock_snapshot(request).await;
-                let locked = response.map_err(|error| failed(meta, format!("lock {snapshot}"), &error))?;
-                let mut text = format!("{snapshot} is locked until {}\n", utc(locked.locked_until_unix_ms()));
+                let locked = response.map_err(|error| failed(meta, format!("lock snapshot {snapshot}"), &error))?;
+                let mut text = format!(
+                    "snapshot {snapshot} is locked against deletion until {}\n",
+                    utc(locked.locked_until_unix_ms())
+                );
                 if locked.unconfirmed {
-                    text += "Its devices have not confirmed it yet: see `cairn snapshot list`.\n";
+                    text += "The storage devices have not confirmed the snapshot yet: check its status with `cairn \
+                         snapshot list`.\n";
                 }
                 show(global, &[locked], text)
             }
@@ -179,8 +185,11 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                     public: *public == Some(true),
                 };
                 let response = meta.publish_snapshot(request).await;
-                let set = response.map_err(|error| failed(meta, format!("change {snapshot}"), &error))?;
-                let text = format!("{snapshot} is {} now\n", if set.public { "public" } else { "private" });
+                let set = response.map_err(|error| failed(meta, format!("change snapshot {snapshot}"), &error))?;
+                let text = format!(
+                    "snapshot {snapshot} is now {}\n",
+                    if set.public { "public" } else { "private" }
+                );
                 show(global, &[set], text)
             }
             SnapshotCommand::Delete(args) => delete(global, meta, args).await,
@@ -218,28 +227,34 @@ async fn create(global: &Global, ops: &Ops, args: &CreateSnapshots) -> Result<()
     for snapshot in &taken {
         if let Some(why) = &snapshot.freeze_failure {
             output::print_stderr(format!(
-                "warning: {} is not frozen, but as a power cut would leave it: {why}",
+                "warning: snapshot {} is only crash-consistent, because the guest's file systems could not be \
+                 frozen: {why}",
                 name(snapshot)
             ));
         }
     }
     let how = if taken.iter().all(|it| it.frozen) {
-        ", frozen"
+        ", with guest file systems frozen"
     } else {
         ""
     };
-    show(global, &taken, format!("took {} at {time}{how}\n", names(&taken)))
+    show(
+        global,
+        &taken,
+        format!("created snapshot {} at {time}{how}\n", names(&taken)),
+    )
 }
 
 fn table(snapshots: &[admin::Snapshot]) -> String {
     if snapshots.is_empty() {
-        return "there is no snapshot: `cairn snapshot create VOLUME@NAME` takes one\n".to_string();
+        return "no snapshots: create one with `cairn snapshot create VOLUME@NAME`\n".to_string();
     }
-    let mut table = Table::new(&["SNAPSHOT", "TAKEN", "SIZE", "NEW", "FREES", "CLONES", "NOTE"]).right(&[2, 3, 4, 5]);
+    let headings = ["SNAPSHOT", "TAKEN", "SIZE", "WRITTEN", "RECLAIMABLE", "CLONES", "NOTE"];
+    let mut table = Table::new(&headings).right(&[2, 3, 4, 5]);
     for snapshot in snapshots {
         let note = match snapshot.expires_unix_ms {
-            _ if snapshot.bookmark => "only a bookmark, for incremental backups".to_string(),
-            _ if snapshot.hidden => "deleted; stays until its last clone is gone".to_string(),
+            _ if snapshot.bookmark => "bookmark only (no data), kept for incremental backups".to_string(),
+            _ if snapshot.hidden => "deleted; retained while clones depend on it".to_string(),
             Some(end) => format!("expires {}", utc(end)),
             None => snapshot
                 .schedule
@@ -248,7 +263,10 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
         };
         let notes = [
             snapshot.frozen.then(|| "frozen".to_string()),
-            snapshot.freeze_failure.as_ref().map(|why| format!("not frozen: {why}")),
+            snapshot
+                .freeze_failure
+                .as_ref()
+                .map(|why| format!("file system freeze failed: {why}")),
             snapshot.unconfirmed.then(|| "unconfirmed".to_string()),
             snapshot.public.then(|| "public".to_string()),
             snapshot
@@ -266,7 +284,7 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
             Vec::from_iter(notes.into_iter().flatten()).join("; "),
         ]);
     }
-    table.render() + "NEW and FREES follow changes after some seconds.\n"
+    table.render() + "WRITTEN and RECLAIMABLE are updated with a delay of a few seconds.\n"
 }
 
 async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Failure> {
@@ -284,9 +302,13 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
         snapshots.push(snapshot);
     }
     let to = names(&snapshots);
-    let fate = if args.no_undo { "is lost" } else { "is kept for a day" };
+    let fate = if args.no_undo {
+        "will be lost"
+    } else {
+        "will be kept as a snapshot for one day"
+    };
     let doing = format!("roll back to {to}");
-    let prompt = format!("Roll back to {to}? The present state {fate}.");
+    let prompt = format!("Roll back to snapshot {to}? The current contents {fate}.");
     let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
         let id = snapshots::request_id();
         let request = admin::RollBackRequest {
@@ -301,7 +323,7 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
     output::show(global.json, &Json(&response), || match &response.undone[..] {
         [] => format!("rolled back to {to}\n"),
         undone => format!(
-            "rolled back to {to}\nTo undo that within a day: cairn snapshot rollback {}\n",
+            "rolled back to {to}\nTo undo the rollback within one day, run: cairn snapshot rollback {}\n",
             names(undone)
         ),
     })
@@ -326,14 +348,16 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
         force: args.force,
     };
     let doing = format!("delete {}", names(&snapshots));
-    let prompt = format!("Delete {} for good?", names(&snapshots));
+    let prompt = format!("Permanently delete snapshot {}?", names(&snapshots));
     run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
         meta.delete_snapshots(request.clone()).await
     })
     .await?;
     let lines = snapshots.iter().map(|snapshot| match name(snapshot) {
-        name if args.when_unused && snapshot.clones > 0 => format!("{name} will be deleted after its last clone\n"),
-        name if args.keep_bookmark => format!("deleted {name}, and kept its bookmark\n"),
+        name if args.when_unused && snapshot.clones > 0 => {
+            format!("snapshot {name} will be deleted once no clone depends on it\n")
+        }
+        name if args.keep_bookmark => format!("deleted snapshot {name}, and kept a bookmark for incremental backups\n"),
         name => format!("deleted {name}\n"),
     });
     show(global, &snapshots, lines.collect())

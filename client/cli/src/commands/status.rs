@@ -8,36 +8,43 @@ use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
-use super::{ago, call, health, meta, node, percent, since};
+use super::{ago, call, health, meta, node, owner, percent, since};
 use crate::args::Global;
 use crate::limits::{CLIENTS_SHOWN_MAX, CLUSTER_POLL_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
 
-/// Show how the cluster is.
+/// Show cluster status and health.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn status\n  cairn --config DIR/cairn.toml status --check && echo all is well")]
 pub(crate) struct Status {
-    /// Exit with code 8 when a problem is not muted. After a change of the leader, wait until that is known
+    /// Exit with code 8 if there is an unmuted health problem. After a leader change, wait until the health is known
     #[arg(long)]
     pub(crate) check: bool,
 }
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
-    let status = call(global, "see how the cluster is", async |meta| match args.check {
+    let status = call(global, "get the cluster status", async |meta| match args.check {
         true => wait_for_known_health(meta).await,
         false => meta.status().await,
     })?;
     output::show(global.json, &Json(&status), || describe(&status))?;
     if status.leader_id.is_none() {
-        return Err(Failure::new(FailureKind::Unreachable, "no metadata server leads")
-            .hint("A majority of them must run and reach each other. Volumes that are in use go on meanwhile."));
-    }
-    if args.check && !status.is_from_leader() {
         return Err(Failure::new(
             FailureKind::Unreachable,
-            "the leader of the metadata servers does not answer",
+            "the metadata servers have no leader (no quorum)",
         )
-        .hint("Only the leader knows how the cluster is. Check that this host reaches its address."));
+        .hint(
+            "A majority of the metadata servers must be running and able to reach each other. Volumes that are \
+                 already attached continue to serve I/O.",
+        ));
+    }
+    if args.check && !status.is_from_leader() {
+        return Err(
+            Failure::new(FailureKind::Unreachable, "the metadata leader is not responding").hint(
+                "Only the metadata leader can report cluster health. Check that this host can reach the leader's \
+            address.",
+            ),
+        );
     }
     if args.check && !status.problems.is_empty() {
         let problems = count(status.problems.len() as u64, "problem");
@@ -92,15 +99,15 @@ fn summary(status: &ClusterStatus) -> Table {
         .filter(|member| member.state() == State::Up)
         .count();
     let leader = match (status.leader_id, &status.leader_address) {
-        (Some(id), Some(address)) => format!("meta {id} at {address} leads"),
-        (Some(id), None) => format!("meta {id} leads"),
-        (None, _) => "nobody leads".to_string(),
+        (Some(id), Some(address)) => format!("leader is meta {id} at {address}"),
+        (Some(id), None) => format!("leader is meta {id}"),
+        (None, _) => "no leader (no quorum)".to_string(),
     };
     table.row(["metadata", &format!("{up} of {} up, {leader}", status.members.len())]);
     let nodes = count(status.nodes, "node");
     let all = count(status.devices, "device");
     let devices = match (status.devices_up, status.devices_unknown) {
-        (None, _) => format!("{all} (state unknown: no leader answers)"),
+        (None, _) => format!("{all} (state unknown: no metadata leader reachable)"),
         (Some(up), 0) => format!("{up} of {all} up"),
         (Some(up), unknown) => format!("{all} ({up} up, {unknown} unknown)"),
     };
@@ -122,7 +129,7 @@ fn summary(status: &ClusterStatus) -> Table {
         let (title, moves) = match status.move_remaining_bytes {
             0 => ("repairs", String::new()),
             all if all == status.repair_remaining_bytes => ("moves", String::new()),
-            part => ("repairs", format!(" ({} of it for moves)", ByteSize(part))),
+            part => ("repairs", format!(" (including {} of replica moves)", ByteSize(part))),
         };
         table.row([
             title,
@@ -134,11 +141,18 @@ fn summary(status: &ClusterStatus) -> Table {
         ]);
     }
     if status.versions.iter().any(|it| it.feature_level > status.feature_level) {
-        table.row(["upgrade", "not finished: `cairn upgrade` says when it finishes"]);
+        table.row(["upgrade", "not finalized: run `cairn upgrade` for details"]);
     }
     if status.problems.is_empty() {
         let has_muted = status.notices.iter().any(|it| it.mute.is_some());
-        table.row(["problems", if has_muted { "only muted ones" } else { "none" }]);
+        table.row([
+            "problems",
+            if has_muted {
+                "none except muted problems"
+            } else {
+                "none"
+            },
+        ]);
     }
     table
 }
@@ -152,7 +166,7 @@ fn volumes(status: &ClusterStatus) -> String {
     for (state, expected) in [
         (Health::Unavailable, "unavailable"),
         (Health::Degraded, "degraded"),
-        (Health::Unknown, "not compared yet"),
+        (Health::Unknown, "awaiting a replica consistency check"),
     ] {
         if let number @ 1.. = status.unhealthy.iter().filter(|volume| volume.state() == state).count() {
             text += &format!(", {}{number} {expected}", if is_complete { "" } else { "at least " });
@@ -169,7 +183,7 @@ fn volumes(status: &ClusterStatus) -> String {
 }
 
 fn drains_table(drains: &[Drain]) -> String {
-    let mut table = Table::new(&["NODE", "LEFT", "OF", "MOVING", "SINCE", "STATE"]).right(&[1, 2, 3]);
+    let mut table = Table::new(&["NODE", "REPLICAS LEFT", "TOTAL", "MOVING", "ELAPSED", "STATE"]).right(&[1, 2, 3]);
     for drain in drains {
         let device = drain.device.as_ref().map(|uuid| format!(", device {uuid:.8}"));
         table.row([
@@ -179,10 +193,10 @@ fn drains_table(drains: &[Drain]) -> String {
             drain.replicas_moving.to_string(),
             ago(since(drain.since_unix_ms)),
             match drain.state() {
-                DrainState::Empty if drain.device.is_some() => "holds nothing: `cairn device remove` can remove it",
-                DrainState::Empty => "holds nothing: it may be stopped and removed",
-                DrainState::NoPlace => "waits: no device can take its replicas, and `cairn explain heal` says why",
-                _ => "its replicas move elsewhere",
+                DrainState::Empty if drain.device.is_some() => "drained: remove the device with `cairn device remove`",
+                DrainState::Empty => "drained: the node can be stopped and removed",
+                DrainState::NoPlace => "blocked: no device can accept its replicas; see `cairn explain heal`",
+                _ => "moving replicas to other devices",
             }
             .to_string(),
         ]);
@@ -195,13 +209,14 @@ fn drains_table(drains: &[Drain]) -> String {
 }
 
 fn clients_table(status: &ClusterStatus) -> String {
-    let mut table = Table::new(&["CLIENT", "ATTACHED VOLUMES"]);
+    let mut table = Table::new(&["CLIENT", "HOST", "ATTACHED VOLUMES"]);
     for client in status.attachments.iter().take(CLIENTS_SHOWN_MAX) {
         let mut volumes = client.volumes.join(", ");
         if let more @ 1.. = client.volume_count.saturating_sub(client.volumes.len() as u64) {
             volumes += &format!(" and {more} more");
         }
-        table.row([&client.client, &volumes]);
+        let (name, host) = owner::client(&client.client);
+        table.row([name, host, volumes]);
     }
     match status.client_count.saturating_sub(CLIENTS_SHOWN_MAX as u64) {
         _ if status.attachments.is_empty() => String::new(),
@@ -244,21 +259,21 @@ pub(super) mod tests {
         insta::assert_snapshot!(describe(&status()), @"
         cluster   11111111-1111-1111-1111-111111111111
         state     degraded
-        metadata  2 of 3 up, meta 2 at 127.0.0.1:7402 leads
+        metadata  2 of 3 up, leader is meta 2 at 127.0.0.1:7402
         storage   3 nodes, 2 of 3 devices up, 6 GiB used of 24 GiB (25 %)
         volumes   1
 
         problems:
           warning   meta-down: meta 3 is down
 
-        META  ADDRESS         STATE  VERSION
-        1     127.0.0.1:7401  up     -
-        2     127.0.0.1:7402  leads  -
-        3     127.0.0.1:7403  down   -
+        META  ADDRESS         STATE   VERSION
+        1     127.0.0.1:7401  up      -
+        2     127.0.0.1:7402  leader  -
+        3     127.0.0.1:7403  down    -
         ");
         let text = describe(&ClusterStatus::default());
         assert!(
-            ["not initialised yet", "nobody leads", "problems  none\n"]
+            ["not initialised yet", "no leader (no quorum)", "problems  none\n"]
                 .iter()
                 .all(|part| text.contains(part)),
             "{text}"
@@ -268,7 +283,7 @@ pub(super) mod tests {
     #[test]
     fn attachments_are_listed_with_what_is_left_out() {
         let client = ClientAttachments {
-            client: "export, thread 1 of 2".to_string(),
+            client: "export on host-1, thread 1 of 2".to_string(),
             volume_count: 5,
             volumes: vec!["a".to_string(), "b".to_string()],
         };
@@ -277,7 +292,8 @@ pub(super) mod tests {
             client_count: 120,
             ..status()
         });
-        assert_eq!(text.matches("export, thread 1 of 2  a, b and 3 more\n").count(), 16);
+        let line = "export, thread 1 of 2  host-1  a, b and 3 more\n";
+        assert_eq!(text.matches(line).count(), 16);
         assert!(text.contains("\nand 104 more: "), "{text}");
     }
 
@@ -308,7 +324,7 @@ pub(super) mod tests {
             ..status()
         });
         assert!(
-            text.contains("moves     10 MiB to copy") && text.contains("\nmoves:\nVOLUME  GROUP  MOVES TO"),
+            text.contains("moves     10 MiB to copy") && text.contains("\nmoves:\nVOLUME  GROUP  TARGET NODE"),
             "{text}"
         );
         assert!(!text.contains("repair") && !text.contains("new replica"), "{text}");
@@ -331,10 +347,10 @@ pub(super) mod tests {
             drain(0, 0, DrainState::Empty),
         ];
         insta::assert_snapshot!(drains_table(&drains), @"
-        NODE    LEFT  OF  MOVING  SINCE  STATE
-        node-3     5   8       2  0 s    its replicas move elsewhere
-        node-3     5   8       0  0 s    waits: no device can take its replicas, and `cairn explain heal` says why
-        node-3     0   8       0  0 s    holds nothing: it may be stopped and removed
+        NODE    REPLICAS LEFT  TOTAL  MOVING  ELAPSED  STATE
+        node-3              5      8       2  0 s      moving replicas to other devices
+        node-3              5      8       0  0 s      blocked: no device can accept its replicas; see `cairn explain heal`
+        node-3              0      8       0  0 s      drained: the node can be stopped and removed
         ");
         assert_eq!(drains_table(&[]), "");
     }

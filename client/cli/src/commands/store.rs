@@ -15,36 +15,36 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum StoreCommand {
-    /// Test an empty prefix or directory, and make it a store; needs no cluster
+    /// Test an empty S3 prefix or directory and initialize it as a backup store; works without a cluster
     #[command(after_help = "Example:\n  cairn store init s3")]
     Init {
-        /// A store of this host's configuration
+        /// Name of a store in this host's configuration file
         name: String,
-        /// Don't ask whether its key has a copy outside the cluster
+        /// Do not prompt to confirm that a copy of the store's key exists outside the cluster
         #[arg(long, short)]
         yes: bool,
     },
-    /// List the stores of the cluster, and their movers
+    /// List the cluster's backup stores and the movers that serve them
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn store list")]
     List,
-    /// Have the cluster forget a store, and cancel its jobs; the backups stay
+    /// Unregister a store from the cluster and cancel its jobs; its backups are kept
     #[command(after_help = "Example:\n  cairn store forget s3")]
     Forget {
-        /// Its name, which another store may have from then on
+        /// Store name; it can then be reused for another store
         name: String,
-        /// Don't ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Put a store under another key-encryption key; needs no cluster
+    /// Switch a store to a different key-encryption key; works without a cluster
     #[command(after_help = "Example:\n  cairn store rekey s3 --kek backup-2027")]
     Rekey {
-        /// A store of this host's configuration
+        /// Name of a store in this host's configuration file
         name: String,
-        /// The new key, which the configuration must have beside the old one
+        /// Name of the new key-encryption key; the configuration must contain both the old and the new key
         #[arg(long, value_name = "NAME")]
         kek: String,
-        /// Don't ask whether the new key has a copy outside the cluster
+        /// Do not prompt to confirm that a copy of the new key exists outside the cluster
         #[arg(long, short)]
         yes: bool,
     },
@@ -69,7 +69,7 @@ fn init(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     output::show(
         global.json,
         &json!({ "name": name, "id": id, "url": url, "kek": kek }),
-        || format!("created store {name} at {url}, under the key {kek}\n"),
+        || format!("created backup store {name} at {url}, encrypted with key {kek}\n"),
     )
 }
 
@@ -81,19 +81,24 @@ fn rekey(global: &Global, name: &str, kek: &str, yes: bool) -> Result<(), Failur
     output::show(
         global.json,
         &json!({ "name": name, "kek": kek, "old_keks": old }),
-        || format!("store {name} is now under the key {kek}\nEach mover needs that key, and `kek = \"{kek}\"`.\n"),
+        || {
+            format!(
+                "backup store {name} is now encrypted with key {kek}\nEach mover needs that key, and `kek = \"{kek}\"` \
+             in its configuration of the store.\n"
+            )
+        },
     )
 }
 
 fn all(global: &Global) -> Result<Stores, Failure> {
-    call(global, "list the stores", async |meta| {
+    call(global, "list the backup stores", async |meta| {
         meta.list_stores(ListStoresRequest {}).await
     })
 }
 
 fn list(global: &Global) -> Result<(), Failure> {
     let all = all(global)?;
-    let mut table = Table::new(&["STORE", "MOVERS", "SWEPT", "ID"]);
+    let mut table = Table::new(&["STORE", "MOVERS", "LAST SWEEP", "ID"]);
     for it in &all.stores {
         let movers = (!it.movers.is_empty()).then(|| it.movers.join(","));
         table.row([
@@ -104,7 +109,9 @@ fn list(global: &Global) -> Result<(), Failure> {
         ]);
     }
     output::show(global.json, &Json(&all), || match all.stores.is_empty() {
-        true => "no running mover has a store: `cairn serve mover` starts one\n".to_string(),
+        true => {
+            "no backup store is configured on a running mover: start a mover with `cairn serve mover`\n".to_string()
+        }
         false => table.render(),
     })
 }
@@ -112,23 +119,28 @@ fn list(global: &Global) -> Result<(), Failure> {
 fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     if all(global)?.stores.iter().all(|it| it.name != name) {
         return Err(
-            Failure::new(FailureKind::NotFound, format!("there is no store `{name}`")).hint("See `cairn store list`."),
+            Failure::new(FailureKind::NotFound, format!("backup store `{name}` not found"))
+                .hint("See `cairn store list`."),
         );
     }
     output::confirm(
-        &format!("Forget store {name}? The cluster will not notice if it has lost backups, or was replaced."),
+        &format!(
+            "Unregister backup store {name}? The cluster will no longer detect if the store has lost backups or was \
+             replaced."
+        ),
         yes,
     )?;
     let request = ForgetStoreRequest { name: name.to_string() };
-    let left = call(global, "forget the store", async |meta| {
+    let left = call(global, "unregister the backup store", async |meta| {
         meta.forget_store(request).await
     })?;
     output::show(global.json, &Json(&left), || {
-        format!("forgot store {name}; its backups stay\n")
+        format!("unregistered backup store {name}; the backups in it were not deleted\n")
     })
 }
 
 fn confirm_copy(kek: &str, yes: bool) -> Result<(), Failure> {
-    let prompt = format!("No backup can be read without the key `{kek}`. Does it have a copy outside the cluster?");
+    let prompt =
+        format!("Backups can't be read without the key `{kek}`. Do you have a copy of this key outside the cluster?");
     output::confirm(&prompt, yes)
 }

@@ -22,16 +22,16 @@ use crate::limits::{COLLECTED_AT_ONCE_MAX, DIAGNOSTICS_DEADLINE};
 use crate::serve::diagnostics::Diagnostics;
 use crate::{context, output};
 
-/// Collect status, events, logs, metrics and settings of all hosts for a bug report.
+/// Collect status, events, logs, metrics and settings from all hosts for a bug report.
 ///
-/// The bundle has no key, no token and no guest data. It has names, labels, paths and addresses.
+/// The bundle contains no keys, tokens or guest data. It does contain names, labels, paths and addresses.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn support-bundle\n  cairn support-bundle slow.tar.gz --only host-1,host-2")]
 pub(crate) struct SupportBundle {
-    /// The file to write; it must not exist
+    /// Output file; must not exist yet
     #[arg(default_value = "cairn-support.tar.gz")]
     file: PathBuf,
-    /// Ask only these nodes, exports and movers, besides the metadata servers
+    /// Collect only from these nodes, exports and movers (comma-separated), in addition to the metadata servers
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
 }
@@ -53,7 +53,9 @@ struct Summary {
 pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> {
     let file = args.file.display().to_string();
     if args.file.symlink_metadata().is_ok() {
-        return Err(Failure::new(FailureKind::Exists, format!("{file} exists")).hint("Name another file."));
+        return Err(
+            Failure::new(FailureKind::Exists, format!("{file} already exists")).hint("Specify another file name.")
+        );
     }
     let meta = context::meta_client(global)?;
     let unwritable = |error: io::Error| Failure::unwritable(&args.file, &error);
@@ -74,19 +76,19 @@ pub(crate) fn run(global: &Global, args: &SupportBundle) -> Result<(), Failure> 
     })?;
     if let Some(name) = &summary.unknown {
         return Err(
-            Failure::new(FailureKind::NotFound, format!("there is no node or export `{name}`"))
-                .hint("`cairn node list` and `cairn export list` show the names."),
+            Failure::new(FailureKind::NotFound, format!("no node or export named `{name}` found"))
+                .hint("Run `cairn node list` or `cairn export list` to see the names."),
         );
     }
     draft
         .persist_noclobber(&args.file)
         .map_err(|error| unwritable(error.error))?;
     output::show(global.json, &summary, || {
-        let missing = String::from_iter(summary.missing.iter().map(|what| format!("missing: {what}\n")));
+        let missing = String::from_iter(summary.missing.iter().map(|what| format!("not collected: {what}\n")));
         let servers = output::count(summary.processes.len() as u64, "server");
         format!(
-            "{missing}wrote {}, with the logs of {servers}\nIt names volumes, hosts and addresses: look at it before \
-             you publish it.\n",
+            "{missing}wrote {}, with the logs of {servers}\nThe bundle contains volume names, host names and \
+             addresses: review it before you share it.\n",
             summary.file
         )
     })
@@ -116,7 +118,10 @@ impl Bundle<'_> {
             let processes = self.add_lists(meta, only).await?;
             targets.extend(processes.into_iter().map(|process| (process, meta.clone())));
         } else {
-            self.record_missing("events, lists, nodes and exports", "no metadata server leads");
+            self.record_missing(
+                "events, lists, nodes and exports",
+                "the metadata servers have no leader",
+            );
         }
         self.add_processes(targets).await?;
         let summary = serde_json::to_value(&self.summary)?;
@@ -174,7 +179,7 @@ impl Bundle<'_> {
             match state {
                 State::Down => self.record_missing(
                     &process,
-                    format!("it is down. Add `journalctl -u cairn-{kind}` of its host"),
+                    format!("the process is down. Attach the output of `journalctl -u cairn-{kind}` from its host"),
                 ),
                 _ => processes.push(process),
             }

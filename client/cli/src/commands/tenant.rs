@@ -15,46 +15,47 @@ use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TenantCommand {
-    /// Create a tenant. Its volumes are called TENANT/NAME
+    /// Create a tenant; its volumes are named TENANT/NAME
     #[command(after_help = "Example:\n  cairn tenant create shop --volumes 100 --used 2TiB")]
     Create(SetTenant),
-    /// List the tenants, with their use and their quotas
+    /// List tenants with their usage and quotas
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn tenant list")]
     List,
-    /// Show the use and the quotas of one tenant
+    /// Show the usage and quotas of a tenant
     #[command(after_help = "Example:\n  cairn tenant show shop")]
     Show {
-        /// Its name
+        /// Tenant name
         name: String,
     },
-    /// Change the quotas or the default limits of a tenant. A lower quota deletes nothing
+    /// Change a tenant's quotas or default I/O limits; lowering a quota deletes nothing
     #[command(after_help = "Example:\n  cairn tenant set shop --used 4TiB --volumes none")]
     Set(SetTenant),
-    /// Delete a tenant that has no volume and no credential
+    /// Delete a tenant that has no volumes and no credentials
     #[command(visible_alias = "rm", after_help = "Example:\n  cairn tenant delete shop")]
     Delete {
-        /// Its name
+        /// Tenant name
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct SetTenant {
-    /// Its name: letters, digits, `-`, `_` and `.`, up to 64
+    /// Tenant name: up to 64 letters, digits, `-`, `_` and `.`
     name: String,
-    /// The quota of volumes, the trash included; or `none`
+    /// Maximum number of volumes, including those in the trash, or `none`
     #[arg(long, value_name = "N")]
     volumes: Option<Quota<u64>>,
-    /// The quota of snapshots and bookmarks; or `none`
+    /// Maximum number of snapshots and bookmarks, or `none`
     #[arg(long, value_name = "N")]
     snapshots: Option<Quota<u64>>,
-    /// The quota for the sum of the sizes of its volumes; or `none`
+    /// Maximum total provisioned size of the tenant's volumes, or `none`
     #[arg(long, value_name = "SIZE")]
     provisioned: Option<Quota<ByteSize>>,
-    /// The quota of data in one replica, with snapshots; or `none`. Beyond it guests feel a full device
+    /// Maximum used space before replication, including snapshots, or `none`. Above it, guest writes are handled as if
+    /// the devices were full
     #[arg(long, value_name = "SIZE")]
     used: Option<Quota<ByteSize>>,
-    /// The quota for the sum of the floors of its volumes; or `none`
+    /// Maximum total of reserved IOPS (--floor-iops) across the tenant's volumes, or `none`
     #[arg(long, value_name = "IOPS")]
     floors: Option<Quota<u64>>,
     #[command(flatten)]
@@ -133,7 +134,7 @@ const HEADINGS: [&str; 7] = [
     "SNAPSHOTS",
     "PROVISIONED",
     "USED",
-    "FLOORS",
+    "IOPS FLOORS",
     "LIMITS",
 ];
 
@@ -159,7 +160,7 @@ fn cells(tenant: &Tenant) -> [String; HEADINGS.len()] {
 
 fn table(tenants: &[Tenant]) -> String {
     if tenants.is_empty() {
-        return "there is no tenant: `cairn tenant create NAME` makes one\n".to_string();
+        return "no tenants: create one with `cairn tenant create NAME`\n".to_string();
     }
     let mut table = Table::new(&HEADINGS);
     tenants.iter().for_each(|tenant| table.row(cells(tenant)));

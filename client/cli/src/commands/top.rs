@@ -24,17 +24,17 @@ use crate::context::meta_client;
 use crate::limits::{TOP_INTERVAL, TOP_KEY_INTERVAL};
 use crate::output::{self, Table, count};
 
-/// Show the busiest volumes and devices, live.
+/// Show a live view of the busiest volumes and devices.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn top\n  cairn top --once --sort latency")]
 pub(crate) struct Top {
-    /// What comes first. The keys i, b and l change it, and q quits
+    /// Sort order. While running, press i, b or l to change it, and q to quit
     #[arg(long, value_enum, default_value = "iops")]
     sort: Sort,
-    /// Print once and exit, as with --json or without a terminal
+    /// Print once and exit; implied by --json, or when not run from a terminal
     #[arg(long)]
     once: bool,
-    /// At most so many volumes, and as many devices
+    /// Maximum number of volumes, and of devices, to show
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
 }
@@ -58,14 +58,15 @@ pub(crate) fn run(global: &Global, top: &Top) -> Result<(), Failure> {
     let meta = meta_client(global)?;
     block_on(async {
         let view = fetch(&meta, top.sort, top.limit).await;
-        let view = view.map_err(|error| Failure::of_meta("read the load", &meta.endpoints(), &error))?;
+        let view = view.map_err(|error| Failure::of_meta("get the I/O statistics", &meta.endpoints(), &error))?;
         if top.once || global.json || !io::stdout().is_terminal() {
             return print(global, &view);
         }
         let ended = async { live(&mut ratatui::try_init()?, &meta, top, view).await }.await;
-        ended
-            .and(ratatui::try_restore())
-            .map_err(|error| Failure::failed(format!("can't use the terminal: {error}")).hint("Say --once."))
+        ended.and(ratatui::try_restore()).map_err(|error| {
+            Failure::failed(format!("can't use the terminal: {error}"))
+                .hint("Use --once to print the statistics once, as plain text.")
+        })
     })
 }
 
@@ -164,7 +165,12 @@ async fn next_event() -> io::Result<Event> {
 fn draw(frame: &mut Frame<'_>, view: &LoadSample, sort: Sort, error: Option<&ClientError>) {
     let [head, body, foot] =
         Layout::vertical([Constraint::Length(2), Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
-    let stale = error.map(|error| format!("{} old: {error}", ago(view.at.elapsed().as_millis() as u64)));
+    let stale = error.map(|error| {
+        format!(
+            "statistics are {} old, refresh failed: {error}",
+            ago(view.at.elapsed().as_millis() as u64)
+        )
+    });
     let stale = FreeText(&stale.unwrap_or_default()).escaped();
     frame.render_widget(Text::from_iter([view.headline().bold(), stale.red()]), head);
     let tables = view.tables();
@@ -216,7 +222,7 @@ impl LoadSample {
     }
 }
 
-const IO_HEADINGS: [&str; 6] = ["READS/S", "WRITES/S", "BYTES/S", "READ", "WRITE", "P99"];
+const IO_HEADINGS: [&str; 6] = ["READS/S", "WRITES/S", "BYTES/S", "READ LAT", "WRITE LAT", "P99 LAT"];
 
 fn io_cells(read: Option<IoLoad>, write: Option<IoLoad>) -> [String; 6] {
     let read = read.unwrap_or_default();
@@ -239,7 +245,7 @@ fn io_cells(read: Option<IoLoad>, write: Option<IoLoad>) -> [String; 6] {
 }
 
 fn volumes_table(volumes: &[admin::VolumeLoad]) -> String {
-    let mut table = Table::new(&[&["VOLUME"][..], &IO_HEADINGS, &["MOST TIME"]].concat()).right(&[1, 2, 3, 4, 5, 6]);
+    let mut table = Table::new(&[&["VOLUME"][..], &IO_HEADINGS, &["BOTTLENECK"]].concat()).right(&[1, 2, 3, 4, 5, 6]);
     for it in volumes {
         let kinds = [(it.read, it.read_stages), (it.write, it.write_stages)];
         let [read, write] = kinds
@@ -257,7 +263,7 @@ fn volumes_table(volumes: &[admin::VolumeLoad]) -> String {
 }
 
 fn devices_table(devices: &[admin::DeviceLoad]) -> String {
-    let mut table = Table::new(&[&["NODE", "DEVICE"][..], &IO_HEADINGS, &["QUEUE", "MOST WORK"]].concat())
+    let mut table = Table::new(&[&["NODE", "DEVICE"][..], &IO_HEADINGS, &["QUEUE", "TOP LOAD"]].concat())
         .right(&[2, 3, 4, 5, 6, 7, 8]);
     for it in devices {
         let guests = it.volumes.iter().map(|share| (share.percent, share.volume.as_str()));

@@ -22,20 +22,20 @@ use crate::output;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The copy of an encrypted volume has a new volume key, under the same key-encryption key unless \
-                        told otherwise. An interrupted copy resumes when you run the same command again.\n\n\
-                        Example:\n  cairn volume copy vm1 vm2\n  \
-                        cairn volume copy demo secret --encrypt --kek 2027"
+    after_help = "The copy of an encrypted volume gets a new volume key, wrapped by the same key-encryption key \
+        unless you specify\nanother. To resume an interrupted copy, run the same command again.\n\nExample:\n  \
+        cairn volume copy vm1 vm2\n  cairn volume copy demo secret --encrypt --kek 2027"
 )]
 pub(crate) struct CopyVolume {
-    /// A volume, or VOLUME@SNAPSHOT. With encryption or a smaller size, no guest may use a volume meanwhile
+    /// Source volume, or VOLUME@SNAPSHOT. If the copy involves encryption or a smaller size, a source volume must not
+    /// be in use during the copy
     pub(crate) source: String,
-    /// The name of the new volume
+    /// Name of the new volume
     pub(crate) target: String,
-    /// Another size. A smaller copy lacks the end: make the file system and the partitions smaller first
+    /// Size of the new volume. A smaller size truncates the data, so shrink the file system and partitions first
     #[arg(long)]
     pub(crate) size: Option<ByteSize>,
-    /// Return as soon as the copy can be used; the cluster copies the rest
+    /// Return as soon as the new volume is usable; the cluster copies the remaining data in the background
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]
@@ -43,18 +43,18 @@ pub(crate) struct CopyVolume {
     /// Do not encrypt the new volume, even if the source is encrypted
     #[arg(long, conflicts_with_all = ["encrypt", "kek"])]
     pub(crate) decrypt: bool,
-    /// What the replicas of a block must not share [default: as the source]
+    /// Failure domain across which replicas are spread [default: same as the source]
     #[arg(long, value_enum)]
     pub(crate) failure_domain: Option<DomainArg>,
-    /// Keep it where this profile says [default: as the source]
+    /// Placement profile of the new volume [default: same as the source]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["failure_domain"])]
     pub(crate) profile: Option<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The result is the whole image, or no change. The file may be compressed with gzip, xz, zstd or bzip2.
-Holes and zeroes take no space. An image that is in use, or refers to other files, is refused.
+The import is atomic: either the entire image is imported, or nothing changes. The file may be compressed with gzip,
+xz, zstd or bzip2. Holes and zeroes use no space. An image that is in use or refers to other files is rejected.
 
 Example:
   cairn volume import debian.qcow2 golden
@@ -62,36 +62,37 @@ Example:
   cairn volume import appliance.ova vm2
   cairn volume import tuesday.qcow2 --onto restored")]
 pub(crate) struct ImportVolume {
-    /// An image file or a block device; - for standard input
+    /// Image file or block device to import, or - for standard input
     pub(crate) file: PathBuf,
-    /// The name of the new volume
+    /// Name of the new volume
     #[arg(required_unless_present = "onto")]
     pub(crate) name: Option<String>,
-    /// Apply an increment to this volume, into which the file before it was imported
+    /// Apply an incremental image to this existing volume, into which the preceding image was imported
     #[arg(long, value_name = "VOLUME", conflicts_with_all = ["name", "size", "tenant", "replicas", "failure_domain", "encrypt"])]
     pub(crate) onto: Option<String>,
-    /// With --onto: even if the volume or the increment may have changed
+    /// With --onto: apply the incremental image even if it or the volume may have been modified
     #[arg(long, conflicts_with = "name")]
     pub(crate) force: bool,
-    /// The format [default: by the end of the file's name, else by its content]
+    /// Image format [default: from the file extension, otherwise detected from the content]
     #[arg(long, value_parser = format())]
     pub(crate) format: Option<Format>,
-    /// Which disk of an OVA, if it has several
+    /// Disk file to import from an OVA that contains several disks
     #[arg(long, value_name = "FILE", conflicts_with = "onto")]
     pub(crate) disk: Option<String>,
-    /// The size of the volume [default: that of the image]; for raw data in a pipe, its exact size
+    /// Size of the volume [default: the image size]; for raw data from a pipe, the exact size of the data
     #[arg(long)]
     pub(crate) size: Option<ByteSize>,
-    /// Whose volume it is, for good [default: the only tenant of the credential, else none]
+    /// Tenant that owns the volume; cannot be changed later [default: the credential's tenant if it has exactly one,
+    /// otherwise none]
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Replicas of each block
+    /// Number of replicas
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: u32,
-    /// What the replicas of a block must not share
+    /// Failure domain across which replicas are spread
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
-    /// Keep it where this profile says
+    /// Placement profile of the new volume
     #[arg(long, value_name = "NAME", conflicts_with_all = ["onto", "replicas", "failure_domain"])]
     pub(crate) profile: Option<String>,
     #[command(flatten)]
@@ -100,29 +101,30 @@ pub(crate) struct ImportVolume {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The file is sparse, and never encrypted. vmdk, vhdx, vhd and vdi need `qemu-img`.
+The output file is sparse and never encrypted. The formats vmdk, vhdx, vhd and vdi require `qemu-img`.
 
 Example:
   cairn volume export demo@monday -o monday.qcow2
   cairn volume export demo@tuesday --since monday --base monday.qcow2 -o tuesday.qcow2
   cairn volume export demo@monday -o - | ssh other cairn volume import - demo")]
 pub(crate) struct ExportVolume {
-    /// A snapshot, or a volume that is not in use
+    /// Snapshot to export, or a volume that is not in use
     #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     pub(crate) source: String,
-    /// The file to write; - for standard output
+    /// Output file, or - for standard output
     #[arg(long, short, value_name = "FILE")]
     pub(crate) output: PathBuf,
-    /// The format [default: by the end of the file's name; qcow2 for standard output]
+    /// Image format [default: from the file extension; qcow2 for standard output]
     #[arg(long, value_parser = format())]
     pub(crate) format: Option<Format>,
-    /// Write only what has changed since this snapshot or bookmark
+    /// Export only the changes since this snapshot or bookmark
     #[arg(long, value_name = "SNAPSHOT", requires = "base")]
     pub(crate) since: Option<String>,
-    /// The file of that snapshot, relative to the new file, which names it as its backing file
+    /// Image file of the --since snapshot, which becomes the backing file of the output; the path is relative to the
+    /// output file
     #[arg(long, value_name = "FILE", requires = "since")]
     pub(crate) base: Option<String>,
-    /// Overwrite a file or a block device
+    /// Overwrite an existing file or block device
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -157,7 +159,8 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         encryption(&volume)
     );
     if is_smaller {
-        text += "The copy lacks the end of the source: check it before you delete the source.\n";
+        text += "The copy is smaller than the source, so the end was truncated: check the copy before you delete the \
+             source.\n";
     }
     output::show(
         global.json,

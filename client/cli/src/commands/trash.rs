@@ -19,18 +19,19 @@ use crate::output::{self, Table};
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --now --yes")]
 pub(crate) struct DeleteVolume {
-    /// The volume's name
+    /// Volume name
     pub(crate) name: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Skip the trash: free the space at once, with no way back
+    /// Bypass the trash and free the space immediately; this cannot be undone
     #[arg(long)]
     pub(crate) now: bool,
-    /// Free the name, but keep its snapshots and clones usable. The trash takes it after the last snapshot
+    /// Release the volume's name now, but keep its snapshots and clones usable. The volume moves to the trash after its
+    /// last snapshot is deleted
     #[arg(long, conflicts_with = "now")]
     pub(crate) when_unused: bool,
-    /// Even when it is in use; the I/O of its guest fails from then on
+    /// Delete the volume even if it is in use; all further I/O of its guest fails
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -40,24 +41,25 @@ pub(crate) enum TrashCommand {
     /// List the deleted volumes that can still be restored
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn trash list")]
     List,
-    /// Bring a deleted volume back, with its snapshots
+    /// Restore a deleted volume and its snapshots from the trash
     #[command(after_help = "Example:\n  cairn trash restore demo\n  cairn trash restore --id 7 --name demo-old")]
     Restore {
         #[command(flatten)]
         which: TrashedVolumeArgs,
-        /// Another name than the one that it had
+        /// Restore the volume under this name instead of its original name
         #[arg(long)]
         name: Option<String>,
     },
-    /// Delete volumes in the trash for good, and free their space
+    /// Permanently delete volumes from the trash, and free their space
     #[command(after_help = "Example:\n  cairn trash purge demo\n  cairn trash purge --all --yes")]
     Purge {
         #[command(flatten)]
         which: TrashedVolumeArgs,
-        /// All that `cairn trash list` shows, except those that stay for their snapshots
+        /// Purge all volumes shown by `cairn trash list`, except those retained because their snapshots are still
+        /// needed
         #[arg(long, group = "TrashedVolumeArgs")]
         all: bool,
-        /// Do not ask. Needed where there is no terminal to ask on
+        /// Do not prompt for confirmation; required when not run from a terminal
         #[arg(long, short)]
         yes: bool,
     },
@@ -66,9 +68,9 @@ pub(crate) enum TrashCommand {
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub(crate) struct TrashedVolumeArgs {
-    /// The name that the volume had
+    /// Name of the deleted volume
     pub(crate) volume: Option<String>,
-    /// Its id, if several had that name
+    /// ID of the deleted volume; use it if several deleted volumes have the same name
     #[arg(long)]
     pub(crate) id: Option<u64>,
 }
@@ -90,7 +92,10 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
             TrashCommand::Purge { all: true, yes, .. } => {
                 let (retained, mut trash): (Vec<_>, Vec<_>) = trash.into_iter().partition(|volume| volume.retained);
                 if !retained.is_empty() && !global.json {
-                    output::print_stderr(format!("volumes that stay for their snapshots: {}", retained.len()));
+                    output::print_stderr(format!(
+                        "volumes not purged because their snapshots are being kept: {}",
+                        retained.len()
+                    ));
                     if trash.is_empty() {
                         return Ok(());
                     }
@@ -113,9 +118,9 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let volume = look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let size = ByteSize(volume.size_bytes);
     let prompt = match args.now {
-        true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
+        true => format!("Permanently delete volume {name} ({size}) with all its data and snapshots?"),
         false if args.when_unused => format!("Delete volume {name} ({size}), and keep its snapshots?"),
-        false => format!("Put volume {name} ({size}) into the trash?"),
+        false => format!("Move volume {name} ({size}) to the trash?"),
     };
     // Select by id, so that another volume that has taken the name since the prompt is not deleted.
     let selector = || VolumeSelector::id(volume.id);
@@ -141,17 +146,18 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let volume = response.await?;
     let text = match purge_time(&volume).filter(|_| !args.now) {
         Some(until) if volume.locked_until_unix_ms.is_some() => format!(
-            "volume {name} has a locked snapshot, and is in the trash until {}\n",
+            "moved volume {name} to the trash; it has a locked snapshot, and is kept until {}\n",
             utc(until)
         ),
         Some(until) => format!(
-            "volume {name} is in the trash until {}\n\
-             `cairn trash restore {name}` brings it back. `cairn trash purge {name}` frees its space now.\n",
+            "moved volume {name} to the trash; it is kept until {}\nRun `cairn trash restore {name}` to restore it, \
+             or `cairn trash purge {name}` to free its space now.\n",
             utc(until)
         ),
         None if volume.retained => format!(
-            "volume {0} stays for its snapshots, and goes into the trash after the last one\n\
-             `cairn snapshot list {0}` shows them. `cairn trash restore {0}` brings it back.\n",
+            "volume {0} is retained because it has snapshots; it moves to the trash when the last one is \
+             deleted\nRun `cairn snapshot list {0}` to list them, or `cairn trash restore {0}` to restore the \
+             volume.\n",
             volume.name
         ),
         None => deleted(&volume),
@@ -168,10 +174,11 @@ fn purge_time(volume: &admin::Volume) -> Option<u64> {
 fn deleted(volume: &admin::Volume) -> String {
     let rest = match &volume.key {
         Some(key) => format!(
-            "Its remains on the devices open only with the key `{}`, or one that it had before.",
+            "Data left on the devices can be decrypted only with the key `{}`, or a key that the volume used earlier.",
             key.kek
         ),
-        None => "It was not encrypted: its data stays readable on the devices until it is overwritten.".to_string(),
+        None => "The volume was not encrypted: its data remains readable on the devices until it is overwritten."
+            .to_string(),
     };
     format!("deleted volume {}\n{rest}\n", volume.name)
 }
@@ -185,13 +192,13 @@ fn choose(mut trash: Vec<admin::Volume>, which: &TrashedVolumeArgs) -> Result<ad
     };
     trash.retain(|volume| which.id == Some(volume.id) || is_named(&volume.name));
     match trash.len() {
-        0 => Err(Failure::new(FailureKind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
+        0 => Err(Failure::new(FailureKind::NotFound, "volume not found in the trash").hint("See `cairn trash list`.")),
         1 => Ok(trash.remove(0)),
         count => Err(Failure::usage(format!(
-            "{count} volumes in the trash had the name `{}`",
+            "{count} volumes in the trash are named `{}`",
             former_name(&trash[0].name)
         ))
-        .hint("Choose one from `cairn trash list`, and say --id ID instead of the name.")),
+        .hint("Find the volume's ID with `cairn trash list`, and use --id ID instead of the name.")),
     }
 }
 
@@ -213,8 +220,8 @@ fn table(trash: &[admin::Volume]) -> String {
             volume.key.as_ref().map_or("-".into(), |key| key.kek.clone()),
             utc(volume.trashed_unix_ms()),
             match volume.retained {
-                true => "its last snapshot is gone".into(),
-                false => purge_time(volume).map_or("you purge it".into(), utc),
+                true => "its last snapshot is deleted".into(),
+                false => purge_time(volume).map_or("purged manually".into(), utc),
             },
         ]);
     }
@@ -235,7 +242,9 @@ async fn restore(
         .await;
     let volume = response.map_err(
         |error| match failed(meta, format!("restore volume `{}`", volume.name), &error) {
-            taken if taken.kind == FailureKind::Exists => taken.hint("--name NAME restores it under another name."),
+            taken if taken.kind == FailureKind::Exists => {
+                taken.hint("Use --name NAME to restore the volume under another name.")
+            }
             other => other,
         },
     )?;
@@ -248,7 +257,7 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], ye
         [one] => format!("volume {}", one.name),
         _ => format!("{} volumes", volumes.len()),
     };
-    let prompt = format!("Delete {what} with all data and snapshots, for good?");
+    let prompt = format!("Permanently delete {what}, including all data and snapshots?");
     // Go in reverse id order: a clone has a higher id than its origin and must be purged first.
     for (done, volume) in (0..).zip(volumes.iter().rev()) {
         let doing = format!("purge volume `{}`", volume.name);
@@ -261,7 +270,7 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], ye
         response.await.map_err(|failure| match done {
             0 => failure,
             _ => failure.add_hint(format!(
-                "{} went before. `cairn trash list` shows the rest.",
+                "Purged {} before this error. Run `cairn trash list` to see the remaining volumes.",
                 output::count(done, "volume")
             )),
         })?;

@@ -23,16 +23,16 @@ pub(crate) struct UpgradeArgs {
 
 #[derive(Subcommand, Debug)]
 enum UpgradeCommand {
-    /// Wait until a host may restart, and reserve that for 15 minutes
+    /// Wait until a host can safely restart, and reserve its restart for 15 minutes
     #[command(
-        after_help = "Other hosts wait until its node and its metadata server have restarted.\n\n\
-                            Example:\n  cairn upgrade wait host-1"
+        after_help = "Other hosts wait to restart until this host's storage node and metadata server have \
+             restarted.\n\nExample:\n  cairn upgrade wait host-1"
     )]
     Wait(WaitArgs),
-    /// Switch to the formats of the new version; there is no way back
+    /// Finalize the upgrade: switch to the new version's formats, which rules out a downgrade
     #[command(after_help = "Example:\n  cairn upgrade finish")]
     Finish {
-        /// Don't ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
     },
@@ -40,15 +40,15 @@ enum UpgradeCommand {
 
 #[derive(Args, Debug)]
 struct WaitArgs {
-    /// The name of a node or a host, or one process: meta/ID or node/NAME
+    /// Node name or host name, or a single process as meta/ID or node/NAME
     host: String,
-    /// Give up after this time
+    /// Maximum time to wait
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: Span,
-    /// Let volumes pause that can never do without this host, as those with one replica
+    /// Allow I/O to pause on volumes that are always unavailable without this host, such as single-replica volumes
     #[arg(long)]
     allow_pause: bool,
-    /// End the host's reservation, because it will not restart
+    /// Cancel the host's restart reservation
     #[arg(long, conflicts_with_all = ["timeout", "allow_pause"])]
     cancel: bool,
 }
@@ -56,29 +56,35 @@ struct WaitArgs {
 pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
     match &args.command {
         None => {
-            let upgrade = call(global, "list the processes", all_pages)?;
+            let upgrade = call(global, "get the upgrade status", all_pages)?;
             output::show(global.json, &Json(&upgrade), || {
                 table(&upgrade.processes) + &history(&upgrade.history) + &summary(&upgrade)
             })
         }
         Some(UpgradeCommand::Wait(WaitArgs { host, cancel: true, .. })) => {
-            let ended = call(global, &format!("cancel the restart of `{host}`"), async |meta| {
-                meta.cancel_restart(CancelRestartRequest { host: host.clone() }).await
-            })?;
+            let ended = call(
+                global,
+                &format!("cancel the restart reservation of host `{host}`"),
+                async |meta| meta.cancel_restart(CancelRestartRequest { host: host.clone() }).await,
+            )?;
             output::show(global.json, &Json(&ended), || {
-                format!("`{host}` has no reservation now\n")
+                format!("released the restart reservation of host `{host}`: other hosts can now restart\n")
             })
         }
         Some(UpgradeCommand::Wait(args)) => {
-            let doing = format!("reserve the restart of `{}`", args.host);
+            let doing = format!("reserve a restart slot for host `{}`", args.host);
             let restart = call(global, &doing, async |meta| wait(meta, args, global.json).await)?;
             output::show(global.json, &Json(&restart), || match restart.until_unix_ms {
-                Some(until) => format!("restart {} before {}\n", restart.processes.join(" and "), utc(until)),
-                None => format!("`{}` needs no reservation\n", args.host),
+                Some(until) => format!(
+                    "safe to restart {} now; the restart slot is reserved until {}\n",
+                    restart.processes.join(" and "),
+                    utc(until)
+                ),
+                None => format!("host `{}` can restart without reserving a restart slot\n", args.host),
             })
         }
         Some(UpgradeCommand::Finish { yes }) => {
-            let prompt = "Finish the upgrade? Older versions can't run afterwards.";
+            let prompt = "Finalize the upgrade? You can't downgrade to an older version afterwards.";
             let finished = call_confirmed(global, "finish the upgrade", (prompt, *yes), async |meta| {
                 meta.finish_upgrade(FinishUpgradeRequest {}).await
             })?;
@@ -134,13 +140,14 @@ fn table(processes: &[UpgradeProcess]) -> String {
     let kinds = ["meta/", "node/", "export/", "mover/", "client/"];
     let mut processes = Vec::from_iter(processes);
     processes.sort_by_key(|it| (kinds.iter().position(|kind| it.name.starts_with(kind)), it.leads));
-    let mut table = Table::new(&["PROCESS", "HOST", "STATE", "VERSION", "LEVEL", "MAY RESTART"]).right(&[4]);
+    let headings = ["PROCESS", "HOST", "STATE", "VERSION", "FEATURE LEVEL", "CAN RESTART"];
+    let mut table = Table::new(&headings).right(&[4]);
     for it in processes {
         table.row([
             it.name.clone(),
             it.host.clone(),
             if it.leads {
-                "leads".to_string()
+                "leader".to_string()
             } else {
                 health::state(it.state())
             },
@@ -158,7 +165,7 @@ fn history(versions: &[PastVersion]) -> String {
     if versions.len() < 2 {
         return String::new();
     }
-    let mut table = Table::new(&["SINCE", "VERSION", "LEVEL"]).right(&[2]);
+    let mut table = Table::new(&["SINCE", "VERSION", "FEATURE LEVEL"]).right(&[2]);
     for it in versions {
         table.row([utc(it.since_unix_ms), it.version.clone(), it.feature_level.to_string()]);
     }
@@ -168,11 +175,12 @@ fn history(versions: &[PastVersion]) -> String {
 fn summary(upgrade: &Upgrade) -> String {
     let next = match (upgrade.next_level, &upgrade.waits_for) {
         (None, _) => String::new(),
-        (Some(_), Some(who)) => format!(" You can still go back.\n{who}."),
+        (Some(_), Some(who)) => format!(" You can still downgrade.\n{who}."),
         (Some(level), None) => {
             let or_else = upgrade.finish_unix_ms.map(|at| format!(", or until {}", utc(at)));
             format!(
-                " All processes have level {level}.\nYou can go back until you run `cairn upgrade finish`{}.",
+                " All processes support feature level {level}.\nYou can downgrade until you run `cairn upgrade \
+                 finish`{}.",
                 or_else.unwrap_or_default()
             )
         }

@@ -22,7 +22,7 @@ use super::limit::{self, LimitVolume};
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
 use super::trash::{self, DeleteVolume};
-use super::{ago, block_on, health, label, since, size_if_known};
+use super::{ago, block_on, health, label, owner, since, size_if_known};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table, count};
@@ -35,56 +35,56 @@ pub(crate) enum VolumeCommand {
     #[command(
         visible_alias = "ls",
         after_help = "\
-DATA counts one replica with its snapshots, and follows a change with a delay.
+DATA is the space used by one replica, including snapshots. It is updated with a delay.
 
 Example:
   cairn volume list --json
   cairn volume list --prefix vm- --sort used --limit 10"
     )]
     List(ListVolumes),
-    /// Show one volume and where its replicas are
+    /// Show details of a volume and the placement of its replicas
     Show(ShowVolume),
-    /// Make a volume larger
+    /// Increase the size of a volume
     Resize(ResizeVolume),
-    /// Give a volume another name
+    /// Rename a volume
     Rename(RenameVolume),
     /// Change the labels, description or settings of a volume
     Set(SetVolume),
-    /// Limit a volume's IOPS and bandwidth, or give it a floor or a weight
+    /// Set a volume's IOPS and bandwidth limits, reserved IOPS or I/O weight
     Limit(LimitVolume),
-    /// Make a new volume with the content of another one
+    /// Copy a volume or snapshot to a new volume
     Copy(CopyVolume),
-    /// Make a new volume of a snapshot at once, without copying
+    /// Create a copy-on-write clone of a snapshot
     Clone(CloneVolume),
-    /// Make a clone independent of its snapshot
+    /// Make a clone independent of its origin snapshot
     Flatten(FlattenVolume),
-    /// Make a new volume of an image file
+    /// Import an image file as a new volume
     Import(ImportVolume),
-    /// Write a snapshot or a volume to an image file
+    /// Export a snapshot or volume to an image file
     Export(ExportVolume),
-    /// Put an encrypted volume under another key-encryption key
+    /// Switch an encrypted volume to a different key-encryption key
     Rekey(RekeyVolume),
-    /// Take a volume from its guest, so that a block device elsewhere can have it
+    /// Forcibly detach a volume from its guest, so that it can be attached elsewhere
     Evict(EvictVolume),
-    /// Put a volume and its snapshots into the trash
+    /// Move a volume and its snapshots to the trash
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
-    /// Serve a volume that a recovery of the metadata has left out
+    /// Bring online a volume that a metadata recovery left offline
     Adopt(AdoptVolume),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ListVolumes {
-    /// Only names that begin with this
+    /// List only volumes whose names start with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Only names after this one
+    /// List only volumes whose names sort after this name, for pagination
     #[arg(long, value_name = "NAME")]
     after: Option<String>,
-    /// At most this many volumes
+    /// Maximum number of volumes to list
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// By name, or with the most data first
+    /// Sort by name, or by used space (largest first)
     #[arg(long, value_name = "ORDER", default_value = "name")]
     sort: Order,
 }
@@ -98,76 +98,78 @@ enum Order {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume create demo 10GiB\n  cairn volume create scratch 512M --replicas 1")]
 pub(crate) struct CreateVolume {
-    /// Its name: letters, digits, `-`, `_` and `.`, up to 128. The volume of a tenant is TENANT/NAME
+    /// Volume name: up to 128 letters, digits, `-`, `_` and `.`. For a tenant's volume, use TENANT/NAME
     pub(crate) name: String,
-    /// Its size, as 512M, 10Gi or 1.5TiB (powers of 1024; a multiple of 512 bytes)
+    /// Volume size, such as 512M, 10Gi or 1.5TiB (units are powers of 1024; must be a multiple of 512 bytes)
     pub(crate) size: ByteSize,
-    /// Whose volume it is, for good [default: the only tenant of the credential, else none]
+    /// Tenant that owns the volume; cannot be changed later [default: the credential's tenant if it has exactly one,
+    /// otherwise none]
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Replicas of each block
+    /// Number of replicas
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: u32,
-    /// Durable replicas that acknowledge a write; a majority unless told otherwise
+    /// Number of replicas that must persist a write before it is acknowledged; by default a majority
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) write_quorum: Option<u32>,
-    /// Go on writing when a single replica is left: no wait, and no second replica of what is written then
+    /// Keep accepting writes when only one replica is left, instead of blocking; data written then has no redundancy
     #[arg(long)]
     pub(crate) allow_single_replica: bool,
-    /// What becomes of a write when devices are full
+    /// How writes are handled when devices are full
     #[arg(long, value_enum, default_value_t = OnFullArg::Error)]
     pub(crate) on_full: OnFullArg,
     #[command(flatten)]
     pub(crate) encrypt: EncryptArgs,
-    /// What the replicas of a block must not share
+    /// Failure domain across which replicas are spread
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
-    /// Keep it where this profile says
+    /// Placement profile of the new volume
     #[arg(long, value_name = "NAME", conflicts_with_all = ["replicas", "write_quorum", "failure_domain"])]
     pub(crate) profile: Option<String>,
-    /// Even if the devices would promise more than the setting `overcommit` allows
+    /// Proceed even if the provisioned space would exceed the ratio in the `overcommit` setting
     #[arg(long)]
     pub(crate) force: bool,
-    /// Let all guests of one export write at once: only for cluster file systems
+    /// Allow concurrent writes from all guests of one export process; only for cluster file systems
     #[arg(long)]
     pub(crate) shared: bool,
-    /// The size of the pieces that are placed on devices, a multiple of 64MiB [default: about 3 % of a device]
+    /// Size of each group (the unit of a volume that is placed on devices), a multiple of 64MiB [default: about 3 % of
+    /// a device]
     #[arg(long, value_name = "SIZE")]
     pub(crate) group_size: Option<ByteSize>,
-    /// Succeed if the same volume exists already
+    /// Succeed if an identical volume already exists
     #[arg(long)]
     pub(crate) if_missing: bool,
 }
 
-/// What the replicas of a block must not share.
+/// The failure domain across which replicas are spread.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DomainArg {
-    /// On distinct devices, perhaps of one host: for trials
+    /// Each replica on a different device, possibly on the same host; for testing
     Device,
-    /// On distinct hosts
+    /// Each replica on a different host
     Host,
-    /// In distinct racks
+    /// Each replica in a different rack
     Rack,
-    /// In distinct rooms
+    /// Each replica in a different room
     Room,
 }
 
-/// What becomes of a write when devices are full.
+/// How writes are handled when devices are full.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OnFullArg {
-    /// It fails at once
+    /// Fail the write immediately
     Error = OnFull::Error as isize,
-    /// It waits for up to 10 minutes
+    /// Block the write for up to 10 minutes, waiting for free space
     Wait = OnFull::Wait as isize,
 }
 
 /// Whether a new volume is encrypted.
 #[derive(Args, Debug)]
 pub(crate) struct EncryptArgs {
-    /// Encrypt it. Storage nodes and metadata servers never get its key
+    /// Encrypt the new volume. Storage nodes and metadata servers never receive its key
     #[arg(long)]
     pub(crate) encrypt: bool,
-    /// The key-encryption key that exports need to open it; `default` unless told otherwise
+    /// Name of the key-encryption key, which exports need to open the volume; `default` if omitted
     #[arg(long, value_name = "NAME", requires = "encrypt")]
     pub(crate) kek: Option<String>,
 }
@@ -184,18 +186,18 @@ impl EncryptArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume show demo")]
 pub(crate) struct ShowVolume {
-    /// The volume's name
+    /// Volume name
     pub(crate) name: String,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume resize demo 20GiB\n  cairn volume resize demo +5GiB")]
 pub(crate) struct ResizeVolume {
-    /// The volume's name
+    /// Volume name
     pub(crate) name: String,
-    /// Its new size, as 20GiB, or what to add, as +5GiB; it can't become smaller
+    /// New size, such as 20GiB, or an increment, such as +5GiB; volumes cannot be shrunk
     pub(crate) size: Growth,
-    /// Even if the devices would promise more than the setting `overcommit` allows
+    /// Proceed even if the provisioned space would exceed the ratio in the `overcommit` setting
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -220,17 +222,17 @@ impl FromStr for Growth {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-With --force, open connections stay. But a guest that connects again asks for the old name, and would write into
-whichever volume has it then. Give that name to no volume until the guest has stopped.
+With --force, open connections keep working. However, a guest that reconnects requests the old name, and would write
+to any volume that has that name by then. Do not reuse the old name until the guest has stopped.
 
 Example:
   cairn volume rename demo web-1")]
 pub(crate) struct RenameVolume {
-    /// The volume's name
+    /// Volume name
     pub(crate) name: String,
-    /// Its new name
+    /// New volume name
     pub(crate) new_name: String,
-    /// Even when it is in use
+    /// Rename the volume even if it is in use
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -242,7 +244,7 @@ Example:
   cairn volume set demo --label tier=gold --description 'root disk of web-1'
   cairn volume set demo --shared=false")]
 pub(crate) struct SetVolume {
-    /// The volume's name
+    /// Current volume name
     pub(crate) name: String,
     /// Add or replace a label; may be repeated
     #[arg(long = "label", group = "change", value_name = "KEY=VALUE", value_parser = label)]
@@ -250,55 +252,56 @@ pub(crate) struct SetVolume {
     /// Remove a label; may be repeated
     #[arg(long = "remove-label", group = "change", value_name = "KEY")]
     pub(crate) remove_labels: Vec<String>,
-    /// One line for people
+    /// One-line description of the volume
     #[arg(long, group = "change", value_name = "TEXT")]
     pub(crate) description: Option<String>,
-    /// Move its replicas to where this profile says, in the background
+    /// Assign this placement profile; replicas are moved in the background
     #[arg(long, group = "change", value_name = "NAME", conflicts_with = "shared")]
     pub(crate) profile: Option<String>,
-    /// Take it out of its profile. It keeps its medium and its failure domain
+    /// Remove the volume from its placement profile; it keeps its current medium and failure domain
     #[arg(long, group = "change", conflicts_with_all = ["profile", "shared"])]
     pub(crate) no_profile: bool,
-    /// What becomes of a write when devices are full; a running guest follows within seconds
+    /// How writes are handled when devices are full; applies to a running guest within seconds
     #[arg(long, group = "change", value_enum, conflicts_with = "shared")]
     pub(crate) on_full: Option<OnFullArg>,
-    /// Let all guests of one export write at once: only for cluster file systems. The volume must not be in use
+    /// Allow concurrent writes from all guests of one export process; only for cluster file systems. The volume must
+    /// not be in use when this is changed
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description"])]
     pub(crate) shared: Option<bool>,
-    /// With --shared: take the disk from a guest that did not disconnect cleanly
+    /// With --shared: proceed even if the volume is still attached to a guest that did not disconnect cleanly
     #[arg(long, requires = "shared")]
     pub(crate) force: bool,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A clone reads from its snapshot whatever it has not written itself. `cairn volume flatten` ends that.
+A clone reads unmodified blocks from its origin snapshot. `cairn volume flatten` removes this dependency.
 
 Example:
   cairn volume clone golden@v3 vm7 --size 40GiB")]
 pub(crate) struct CloneVolume {
-    /// A snapshot; `cairn snapshot create` takes one
+    /// Snapshot to clone; create one with `cairn snapshot create`
     #[arg(value_name = "VOLUME@SNAPSHOT")]
     pub(crate) source: SnapshotName,
-    /// The name of the new volume
+    /// Name of the new volume
     pub(crate) name: String,
-    /// A larger size than the snapshot has
+    /// Size of the clone, if it should be larger than the snapshot
     #[arg(long)]
     pub(crate) size: Option<ByteSize>,
-    /// Whose volume it is, for good
+    /// Tenant that owns the clone; cannot be changed later
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Replicas of each block [default: as the source]
+    /// Number of replicas [default: same as the source]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: Option<u32>,
-    /// What the replicas of a block must not share [default: as the source]
+    /// Failure domain across which replicas are spread [default: same as the source]
     #[arg(long, value_enum)]
     pub(crate) failure_domain: Option<DomainArg>,
-    /// Keep it where this profile says [default: as the source]
+    /// Placement profile of the new volume [default: same as the source]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["replicas", "failure_domain"])]
     pub(crate) profile: Option<String>,
-    /// Even if the devices would promise more than the setting `overcommit` allows
+    /// Proceed even if the provisioned space would exceed the ratio in the `overcommit` setting
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]
@@ -307,28 +310,28 @@ pub(crate) struct CloneVolume {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The guest goes on meanwhile. The cluster finishes the work even if this command ends.
-Only an encrypted clone needs its guest or this command, because storage nodes have no keys.
+The guest keeps running. The cluster finishes flattening even if this command exits. The exception is an encrypted
+clone: it needs an attached guest or this command to keep running, because storage nodes have no encryption keys.
 
 Example:
   cairn volume flatten vm7")]
 pub(crate) struct FlattenVolume {
-    /// A clone
+    /// Name of the clone
     pub(crate) name: String,
-    /// Only begin; `cairn volume show` names the origin until all is copied
+    /// Start flattening and return immediately; `cairn volume show` lists the origin snapshot until all data is copied
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "It needs the old and the new key. It touches no data, and guests notice nothing.\n\n\
-                        Example:\n  cairn volume rekey vm1 --kek 2027"
+    after_help = "Both the old and the new key are required. No data is rewritten, and guests are not \
+         affected.\n\nExample:\n  cairn volume rekey vm1 --kek 2027"
 )]
 pub(crate) struct RekeyVolume {
-    /// The volume's name
+    /// Volume name
     pub(crate) name: String,
-    /// The new key-encryption key
+    /// Name of the new key-encryption key
     #[arg(long, value_name = "NAME")]
     pub(crate) kek: String,
 }
@@ -379,7 +382,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
 /// Describes for the user whether `volume` is encrypted, and under which key.
 pub(super) fn encryption(volume: &Volume) -> String {
     match &volume.key {
-        Some(key) => format!("encrypted under the key `{}`", key.kek),
+        Some(key) => format!("encrypted with key `{}`", key.kek),
         None => "not encrypted".to_string(),
     }
 }
@@ -419,8 +422,8 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
             let missing = match volume.replicas_missing() {
                 0 => String::new(),
                 missing => format!(
-                    "{missing} of {} replicas missing, because devices are down: see `cairn status`. The volume can be used, \
-                 and gets all replicas as soon as there is a place.\n",
+                    "{missing} of {} replicas missing because devices are down: see `cairn status`. The volume is \
+                     usable, and the missing replicas are created as soon as devices are available.\n",
                     volume.replicas
                 ),
             };
@@ -428,7 +431,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
                 .key
                 .as_ref()
                 .map_or(String::new(), |_| format!(", {}", encryption(&volume)));
-            let done = if is_new { "created" } else { "found" };
+            let done = if is_new { "created" } else { "found existing" };
             let size = ByteSize(volume.size_bytes);
             let replicas = count(volume.replicas.into(), "replica");
             format!(
@@ -477,18 +480,18 @@ async fn list(global: &Global, meta: &MetaClient, args: &ListVolumes) -> Result<
         .await
         .map_err(|error| failed(meta, "list volumes".into(), &error))?;
     let waits = |RecoveredVolume { name, id, .. }: &RecoveredVolume| {
-        format!("{name} (id {id}) is not served: see `cairn meta recover status`\n")
+        format!("volume {name} (id {id}) is offline, pending metadata recovery: see `cairn meta recover status`\n")
     };
     let last = all.volumes.last().filter(|_| all.more);
     let next = last.map(|last| match args.sort {
-        Order::Name => format!("there are more: go on with --after {}\n", last.name),
-        Order::Used => "there are more: raise --limit\n".to_string(),
+        Order::Name => format!("more volumes exist: continue the list with --after {}\n", last.name),
+        Order::Used => "more volumes exist: increase --limit to show them\n".to_string(),
     });
     output::show(global.json, &Json(&all), || {
         match String::from_iter(all.not_served.iter().map(waits)) {
             waiting if all.volumes.is_empty() && !waiting.is_empty() => waiting,
             _ if all.volumes.is_empty() && (args.prefix.is_some() || args.after.is_some()) => {
-                "no volume matches\n".to_string()
+                "no matching volumes\n".to_string()
             }
             waiting => table(&all.volumes) + &waiting + &next.unwrap_or_default(),
         }
@@ -497,32 +500,34 @@ async fn list(global: &Global, meta: &MetaClient, args: &ListVolumes) -> Result<
 
 fn table(volumes: &[Volume]) -> String {
     if volumes.is_empty() {
-        return "there is no volume: `cairn volume create NAME SIZE` makes one\n".to_string();
+        return "no volumes: create one with `cairn volume create NAME SIZE`\n".to_string();
     }
-    let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "USED BY"]).right(&[1, 2, 3]);
+    let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "CLIENT", "HOST"]).right(&[1, 2, 3]);
     for volume in volumes {
-        // Prefer the guest's name to the client's address, because one export serves many guests.
         let guest = volume.guest.as_ref().map(describe_guest);
-        let client = volume.attachment.as_ref().map(|it| it.address.as_str());
+        let attached = volume.attachment.as_ref().map(|it| owner::client(&it.address));
+        let (client, host) = guest.or(attached).unwrap_or(("-".to_string(), "-".to_string()));
         table.row([
             volume.name.as_str(),
             &ByteSize(volume.size_bytes).to_string(),
             &size_if_known(volume.used_bytes),
             &volume.replicas.to_string(),
             volume.key.as_ref().map_or("-", |key| &key.kek),
-            guest.as_deref().or(client).unwrap_or("-"),
+            &client,
+            &host,
         ]);
     }
     table.render()
 }
 
-fn describe_guest(guest: &Guest) -> String {
+fn describe_guest(guest: &Guest) -> (String, String) {
     let state = match guest.state() {
         GuestState::Dead => ": dead",
         GuestState::Unreachable => ": unreachable",
         GuestState::Served | GuestState::Unspecified => "",
     };
-    format!("{}{state}", guest.description)
+    let (name, host) = owner::guest(&guest.description);
+    (name + state, host)
 }
 
 async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(), Failure> {
@@ -552,7 +557,7 @@ fn facts(volume: &Volume) -> Table {
         table.row(["tenant", tenant]);
     }
     if !volume.description.is_empty() {
-        table.row(["about", &volume.description]);
+        table.row(["description", &volume.description]);
     }
     for (key, value) in &volume.labels {
         table.row(["label", &format!("{key}={value}")]);
@@ -562,36 +567,30 @@ fn facts(volume: &Volume) -> Table {
         table.row(["origin", origin.name.as_ref().unwrap_or(&unnamed)]);
     }
     if volume.importing {
-        table.row(["import", "under way, or being undone: guests wait"]);
+        table.row(["import", "in progress or being rolled back: guests must wait"]);
     }
     if let Some(until) = volume.locked_until_unix_ms {
         table.row(["locked", &format!("a snapshot is locked until {}", super::utc(until))]);
     }
     table.row(["size", &ByteSize(volume.size_bytes).to_string()]);
     if let Some(bytes) = volume.used_bytes {
-        table.row([
-            "takes",
-            &format!("{} in each replica, with its snapshots", ByteSize(bytes)),
-        ]);
+        table.row(["used", &format!("{} per replica, including snapshots", ByteSize(bytes))]);
     }
     table.row(["data", &encryption(volume)]);
     let single = if volume.allow_single_replica {
-        ", goes on with one"
+        ", continues with a single replica if necessary"
     } else {
         ""
     };
     table.row([
         "replicas",
-        &format!(
-            "{}, {} acknowledge a write{single}",
-            volume.replicas, volume.write_quorum
-        ),
+        &format!("{} (write quorum {}{single})", volume.replicas, volume.write_quorum),
     ]);
     if volume.limits.is_some() {
         table.row(["limits", &limit::of_volume(volume)]);
     }
     if volume.on_full() == OnFull::Wait {
-        table.row(["on full", "writes wait for up to 10 min"]);
+        table.row(["when full", "writes block for up to 10 min until space is freed"]);
     }
     for (name, value) in [("profile", &volume.profile), ("medium", &volume.medium)] {
         if let Some(value) = value {
@@ -599,14 +598,25 @@ fn facts(volume: &Volume) -> Table {
         }
     }
     table.row(["created", &format!("{} ago", ago(since(volume.created_unix_ms)))]);
-    let used = |it: &Attachment| format!("{} for {}", it.address, ago(since(it.since_unix_ms)));
-    table.row(["used by", &volume.attachment.as_ref().map_or("nobody".into(), used)]);
-    match &volume.guest {
-        Some(guest) if volume.attachment.is_none() && guest.state() != GuestState::Dead => {
-            table.row(["guest", &format!("{}, which may come back", guest.description)])
+    match &volume.attachment {
+        Some(attachment) => {
+            let (client, host) = owner::client(&attachment.address);
+            let age = ago(since(attachment.since_unix_ms));
+            table.row(["client", &format!("{client}, attached for {age}")]);
+            table.row(["host", &host]);
         }
-        Some(guest) => table.row(["guest", &describe_guest(guest)]),
-        None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
+        None => table.row(["client", "none"]),
+    }
+    match &volume.guest {
+        Some(guest) => {
+            let (mut name, host) = describe_guest(guest);
+            if volume.attachment.is_none() && guest.state() != GuestState::Dead {
+                name = format!("{}: disconnected, may reconnect", owner::guest(&guest.description).0);
+            }
+            table.row(["guest", &name]);
+            table.row(["guest host", &host]);
+        }
+        None if volume.shared => table.row(["guest", "shared: multiple guests can write through the same export"]),
         None => {}
     }
     if let Some(health) = &volume.health {
@@ -622,7 +632,7 @@ fn groups_table(placement: &Placement, health: &VolumeHealth) -> String {
             let is_it = |repair: &&Repair| repair.group == group.index && repair.device == replica.device;
             let remark = match replica.state() {
                 State::Up if health.repairs.iter().filter(is_it).any(|it| it.remaining_bytes > 0) => {
-                    " (lacks blocks)".into()
+                    " (missing blocks)".into()
                 }
                 State::Up => String::new(),
                 state => format!(" ({})", health::state(state)),
@@ -642,7 +652,11 @@ fn groups_table(placement: &Placement, health: &VolumeHealth) -> String {
             .groups
             .iter()
             .any(|it| it.index == group.index && it.compared_percent.is_some());
-        let remark = if is_comparing { "not compared yet: " } else { "" };
+        let remark = if is_comparing {
+            "consistency check pending: "
+        } else {
+            ""
+        };
         table.row([
             group.index.to_string(),
             format!("{remark}{}", names(&group.in_sync)),
@@ -672,7 +686,7 @@ async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), F
     let volume = response.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
     print_coverage(global, &volume);
     output::show(global.json, &Json(&volume), || {
-        format!("volume {} has {} now\n", volume.name, ByteSize(volume.size_bytes))
+        format!("resized volume {} to {}\n", volume.name, ByteSize(volume.size_bytes))
     })
 }
 
@@ -717,12 +731,16 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         ..Default::default()
     };
     let volume = update(&ops.meta, &args.name, request).await?;
-    let now = if volume.shared { "shared" } else { "for one guest" };
+    let now = if volume.shared {
+        "shared"
+    } else {
+        "restricted to one guest"
+    };
     let outcome = match before.guest.filter(|_| args.force && volume.guest.is_none()) {
         // The guest may have shut down cleanly in the meantime. Only the event log shows whether it was evicted, so the
         // wording is neutral.
-        Some(former) => format!("now; {} no longer has the disk", former.description),
-        None if before.shared == volume.shared => "already: nothing has changed".to_string(),
+        Some(former) => format!("now; {} has lost access to it", former.description),
+        None if before.shared == volume.shared => "already: nothing was changed".to_string(),
         None => "now".to_string(),
     };
     output::show(global.json, &Json(&volume), || {
@@ -758,9 +776,9 @@ async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result
 async fn flatten(global: &Global, ops: &Ops, args: &FlattenVolume) -> Result<(), Failure> {
     let volume = clones::flatten(ops, &args.name, !args.no_wait).await?;
     let how = match (&volume.origin, &volume.key) {
-        (None, _) => "has all its data, and needs no other volume",
+        (None, _) => "is fully flattened and does not depend on another volume",
         (Some(_), None) => "is being flattened",
-        (Some(_), Some(_)) => "is flattened whenever a guest uses it",
+        (Some(_), Some(_)) => "is encrypted, so flattening only progresses while a guest has it attached",
     };
     output::show(global.json, &Json(&volume), || format!("volume {} {how}\n", args.name))
 }
@@ -773,9 +791,9 @@ async fn rekey(global: &Global, Ops { meta, keys, .. }: &Ops, args: &RekeyVolume
         .map_err(failed)?;
     let volume = keys.rekey(meta, VolumeId(before.id), &args.kek).await.map_err(failed)?;
     output::show(global.json, &Json(&volume), || {
-        let mut text = format!("volume {} is {} now\n", volume.name, encryption(&volume));
+        let mut text = format!("volume {} is now {}\n", volume.name, encryption(&volume));
         if let Some(old) = before.key.map(|key| key.kek).filter(|old| *old != args.kek) {
-            text += &format!("Keep the key `{old}` until a backup of the metadata has this change.\n");
+            text += &format!("Keep the old key `{old}` until you have a metadata backup that includes this change.\n");
         }
         text
     })
@@ -804,7 +822,7 @@ mod tests {
     #[test]
     fn volumes_are_a_table_for_people() {
         let guest = Some(Guest {
-            description: "qemu on host-1".to_string(),
+            description: "qemu at export on host-1".to_string(),
             ..Default::default()
         });
         let with_guest = Volume {
@@ -812,10 +830,10 @@ mod tests {
             ..volume("b", Some("export on host-1"))
         };
         insta::assert_snapshot!(table(&[volume("demo", None), volume("a", Some("export on host-1")), with_guest]), @"
-        NAME    SIZE  DATA  REPLICAS  KEY  USED BY
-        demo  10 GiB     ?         3  -    -
-        a     10 GiB     ?         3  -    export on host-1
-        b     10 GiB     ?         3  -    qemu on host-1
+        NAME    SIZE  DATA  REPLICAS  KEY  CLIENT  HOST
+        demo  10 GiB     ?         3  -    -       -
+        a     10 GiB     ?         3  -    export  host-1
+        b     10 GiB     ?         3  -    qemu    host-1
         ");
         assert!(table(&[]).contains("cairn volume create"));
     }
@@ -853,20 +871,20 @@ mod tests {
         id        7
         size      10 GiB
         data      not encrypted
-        replicas  3, 2 acknowledge a write
+        replicas  3 (write quorum 2)
         created   0 s ago
-        used by   nobody
+        client    none
         state     degraded: replicas are missing in 2 groups
 
         GROUP  IN SYNC                                    JOINING  STALE
         0      09090909 (unknown), node-1, node-2 (down)  -        -
 
         repairs:
-        VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
-        demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s
-        demo        1  node-3      down, is rebuilt elsewhere in 5 min       -          -        -  -
+        VOLUME  GROUP  NODE    STATE                          COPIED  REMAINING    SPEED  ETA
+        demo        0  node-4  copying (new replica)           1 MiB     10 MiB  1 MiB/s  about 10 s
+        demo        1  node-3  down, rebuild starts in 5 min       -          -        -  -
         ");
         volume.health.as_mut().unwrap().groups[0].compared_percent = Some(40);
-        assert!(describe(&volume).contains("\n0      not compared yet: 09090909"));
+        assert!(describe(&volume).contains("\n0      consistency check pending: 09090909"));
     }
 }

@@ -7,13 +7,13 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// What an operator says of a device's write cache.
+/// The type of a device's write cache, as configured by the operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteCache {
-    /// Completed writes are lost when power fails before a flush.
+    /// Completed writes are lost if power fails before a flush.
     Volatile,
-    /// They are not. Where that is wrong, a power failure loses what was acknowledged.
+    /// Completed writes survive a power failure. If this is set wrongly, a power failure loses acknowledged writes.
     None,
 }
 
@@ -31,7 +31,7 @@ impl std::str::FromStr for WriteCache {
         match text {
             "volatile" => Ok(WriteCache::Volatile),
             "none" => Ok(WriteCache::None),
-            _ => Err(format!("`{text}` is no write cache: write `volatile` or `none`")),
+            _ => Err(format!("`{text}` is not a valid write cache mode: use `volatile` or `none`")),
         }
     }
 }
@@ -54,7 +54,7 @@ impl From<PathBuf> for DeviceSection {
     }
 }
 
-/// The form with keys.
+/// The table form of a device entry.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Table {

@@ -79,32 +79,33 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ConfigError::Read { path, source } => write!(f, "{} can't be read: {source}", path.display()),
+            ConfigError::Read { path, source } => write!(f, "can't read the configuration file {}: {source}", path.display()),
             ConfigError::TooLong { path, length } => {
                 write!(
                     f,
-                    "{} is too long for a configuration file ({length} bytes)",
+                    "{} is too large for a configuration file ({length} bytes)",
                     path.display()
                 )
             }
             ConfigError::NoVersion { path } => write!(
                 f,
-                "{} has no `version`: write `version = {}` on its first line",
+                "{} has no `version` key: add `version = {}` as its first line",
                 path.display(),
                 super::CONFIG_VERSION
             ),
             ConfigError::OtherVersion { path, found } => write!(
                 f,
-                "{} has version {found}; this cairn reads version {}: use the cairn that the file was written for",
+                "{} has configuration version {found}, but this cairn binary supports version {}: use the Cairn \
+                 release that the file was written for",
                 path.display(),
                 super::CONFIG_VERSION
             ),
             ConfigError::UnknownKey { path, line, key, known } => {
-                write!(f, "{}, line {line}: there is no key `{key}` here", path.display())?;
+                write!(f, "{}, line {line}: unknown key `{key}`", path.display())?;
                 if let Some(near) = nearest(key, known) {
                     write!(f, "; did you mean `{near}`?")?;
                 }
-                write!(f, " (known here: `{}`)", known.join("`, `"))
+                write!(f, " (valid keys: `{}`)", known.join("`, `"))
             }
             ConfigError::Invalid { path, line, message } => {
                 write!(f, "{}, line {line}: {message}", path.display())

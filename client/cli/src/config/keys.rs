@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Config;
 
-/// `[keys.NAME]`: one key-encryption key. Exactly one of its keys must be given.
+/// `[keys.NAME]`: one key-encryption key. Set exactly one of `file` and `command`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct KeySection {
-    /// A file with 64 hexadecimal digits.
+    /// File that contains the key as 64 hexadecimal digits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<PathBuf>,
-    /// A program that wraps and unwraps, and its arguments. A name without a `/` is looked for on `PATH`.
+    /// External program that wraps and unwraps keys, followed by its arguments. A name without a `/` is looked up in
+    /// `PATH`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
 }
@@ -52,7 +53,7 @@ impl Config {
             return match (file, command.is_empty()) {
                 (Some(path), true) => Ok(Some(KekSource::File(path))),
                 (None, false) => Ok(Some(KekSource::Command(command))),
-                _ => Err(format!("write either `file` or `command` under [keys.{name}]")),
+                _ => Err(format!("set exactly one of `file` and `command` under [keys.{name}]")),
             };
         }
         // The name comes from meta, and must not lead out of the directory.
@@ -62,7 +63,7 @@ impl Config {
         let path = dir.join(format!("{name}.kek"));
         match path.try_exists() {
             Ok(false) => Err(format!(
-                "add [keys.{name}] to the configuration, or the file {}",
+                "add [keys.{name}] to the configuration, or create the key file {}",
                 path.display()
             )),
             _ => Ok(Some(KekSource::File(path))),

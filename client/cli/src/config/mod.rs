@@ -45,33 +45,33 @@ pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The version of the format: 1. Required.
+    /// Version of the configuration file format; must be 1. Required.
     pub version: i64,
-    /// Where the cluster is: what every command needs.
+    /// How to connect to the cluster; used by every command.
     #[serde(default)]
     pub cluster: ClusterSection,
-    /// What `cairn serve meta` runs.
+    /// Settings for `cairn serve meta`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meta: Option<MetaSection>,
-    /// What `cairn serve node` runs.
+    /// Settings for `cairn serve node`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeSection>,
-    /// What `cairn serve export` runs.
+    /// Settings for `cairn serve export`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<ExportSection>,
-    /// What `cairn serve mover` runs.
+    /// Settings for `cairn serve mover`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mover: Option<MoverSection>,
-    /// What every process of this file does: logs, metrics, its process id.
+    /// Settings shared by all processes that use this file: logging, metrics and the PID file.
     #[serde(default, skip_serializing_if = "ProcessSection::is_empty")]
     pub process: ProcessSection,
-    /// The key-encryption keys of encrypted volumes, by name.
+    /// Key-encryption keys for encrypted volumes, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<String, KeySection>,
-    /// A directory with a file `NAME.kek` for each key-encryption key that has no section `[keys.NAME]`.
+    /// Directory with a file `NAME.kek` for each key-encryption key that has no `[keys.NAME]` section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kek_dir: Option<PathBuf>,
-    /// The places of backups, by name.
+    /// Backup stores, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stores: BTreeMap<String, StoreSection>,
     /// The file that it was loaded from, if that can be read again.
@@ -122,7 +122,8 @@ impl Config {
         let is_own = [0, rustix::process::geteuid().as_raw()].contains(&found.uid()) && found.mode() & 0o002 == 0;
         if !is_own && !config.keys.is_empty() {
             let message =
-                "[keys] can name programs to run, and another user can change the file: chown or chmod o-w it";
+                "the file is writable by another user, which is unsafe because [keys] can specify commands to run: \
+                 fix this with chown or chmod o-w";
             return Err(read(std::io::Error::other(message)));
         }
         let absolute = std::path::absolute(path).map_err(read)?;

@@ -12,192 +12,197 @@ use super::Span;
 use super::device::DeviceSection;
 use super::socket_mode::SocketMode;
 
-/// `[cluster]`: where the cluster is.
+/// `[cluster]`: how to connect to the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterSection {
-    /// The credential file.
+    /// Path of the credential file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential: Option<PathBuf>,
-    /// Addresses of metadata servers, `host:port`, to try instead of those in the credential.
+    /// Metadata server addresses (`host:port`) to contact instead of those listed in the credential.
     pub meta: Vec<String>,
-    /// Each server keeps the present addresses below this directory, instead of rewriting its credential.
+    /// Directory in which each server process caches the current metadata server addresses, instead of updating its
+    /// credential file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state_dir: Option<PathBuf>,
 }
 
-/// `[meta]`: one metadata server.
+/// `[meta]`: settings of the metadata server.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetaSection {
-    /// Its number among the metadata servers, from 1; never used again after it was removed.
+    /// ID of this metadata server, 1 or higher. The ID of a removed server cannot be reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
-    /// Where it keeps its log and state.
+    /// Data directory for the Raft log and state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
-    /// Where it listens.
+    /// Address to listen on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// How others reach it, `host:port`; where it listens unless told otherwise.
+    /// Address (`host:port`) that clients and other servers connect to; by default the listen address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The file that gets a line of JSON for each change, read and backup; `audit.log` in `dir` by default.
+    /// Audit log file, with one JSON line for each change, read and backup; by default `audit.log` in `dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_log: Option<PathBuf>,
-    /// A directory that gets a copy of each backup.
+    /// Directory to which each metadata backup is copied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<PathBuf>,
-    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// With an empty directory the server joins the credential's cluster.
+    /// If the data directory is empty, join the existing cluster that the credential belongs to.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
 }
 
-/// `[node]`: one storage node.
+/// `[node]`: settings of the storage node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeSection {
-    /// Its name in the cluster; the host's name unless told otherwise.
+    /// Node name in the cluster; by default the hostname.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Where it listens for clients and other nodes. All its devices share this port.
+    /// Address to listen on for clients and other nodes. All devices of the node share this port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// How others reach it, `host:port`; where it listens unless told otherwise.
+    /// Address (`host:port`) that clients and other servers connect to; by default the listen address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Its block devices or files, each as `"/dev/sdb"` or `{ path = "/dev/sdb", write_cache = "none" }`.
+    /// Block devices or files to store data on, each as `"/dev/sdb"` or `{ path = "/dev/sdb", write_cache = "none" }`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceSection>,
-    /// How large a device file is made that does not exist yet; without it a missing file is an error.
+    /// Size with which missing device files are created. If unset, a missing file is an error.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub device_size: Option<ByteSize>,
-    /// For the indexes of all its devices; a quarter of the host's memory, or of the cgroup's limit, unless told
-    /// otherwise.
+    /// Memory budget for the indexes of all devices of the node; by default a quarter of the host's memory or of the
+    /// cgroup limit.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub memory: Option<ByteSize>,
-    /// How it performs I/O: `"io_uring"`, or the slower `"threads"`. The default `"auto"` uses io_uring where it is
-    /// available.
+    /// I/O engine: `"io_uring"`, or the slower `"threads"`. The default, `"auto"`, uses io_uring if it is available.
     #[serde(skip_serializing_if = "Option::is_none", with = "io_engine")]
     pub io_engine: Option<IoEngineSetting>,
-    /// Bytes a second that each device scrubs at the most; by default `"256MiB"`, and `"0"` for no scrubs.
+    /// Maximum scrub rate per device, in bytes per second; by default `"256MiB"`. `"0"` disables scrubbing.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,
-    /// The time from the start of one scrub to the start of the next; by default `"7d"`.
+    /// Interval between the starts of consecutive scrubs; by default `"7d"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_interval: Option<Span>,
-    /// Bytes a second that each device compacts at the most; by default `"8MiB"`, and `"0"` for no compaction.
+    /// Maximum compaction (defragmentation) rate per device, in bytes per second; by default `"8MiB"`. `"0"` disables
+    /// compaction.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub compaction_rate: Option<ByteSize>,
-    /// The host, as a failure domain; the node's name unless told otherwise.
+    /// Name of the node's host failure domain; by default the node name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The rack that the host stands in.
+    /// Name of the node's rack failure domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
-    /// The room that the rack stands in.
+    /// Name of the node's room failure domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room: Option<String>,
-    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
 }
 
-/// `[export]`: volumes served over NBD and vhost-user-blk.
+/// `[export]`: settings of the export, which serves volumes over NBD and vhost-user-blk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ExportSection {
-    /// The directory for `nbd.sock`, `control.sock` and the vhost-user sockets.
+    /// Runtime directory for `nbd.sock`, `control.sock` and the vhost-user sockets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
-    /// Whether `cairn attach --block` makes block devices here. The export then needs root with `CAP_SYS_ADMIN`.
+    /// Whether this export creates block devices for `cairn attach --block`. Requires root with `CAP_SYS_ADMIN`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub block_devices: bool,
-    /// Whether the export makes the vhost-user sockets by itself, and freezes guests for snapshots.
+    /// Enables libvirt integration: the export creates vhost-user sockets automatically, and freezes guest file systems
+    /// for snapshots.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub libvirt: bool,
-    /// The socket of the service that uses libvirt for the export; by default `/run/cairn-libvirt.sock`.
+    /// Socket of the helper service that calls libvirt on behalf of the export; by default `/run/cairn-libvirt.sock`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub helper_socket: Option<PathBuf>,
-    /// Whether hypervisors of all users may share memory that is not sealed. Each of them can then stall the export.
+    /// Whether hypervisors running as any user may share guest memory that is not a sealed memfd. Any of them can then
+    /// stall the export.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub vhost_unsealed: bool,
-    /// The Unix socket for NBD, if it is not in `dir`.
+    /// Path of the NBD Unix socket, if it should not be in `dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_unix: Option<PathBuf>,
-    /// The mode of the Unix socket; by default `0600`, or `0660` with a group.
+    /// File mode of the Unix socket; by default `0600`, or `0660` if `socket_group` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub socket_mode: Option<SocketMode>,
-    /// The group of the Unix socket, by name or number.
+    /// Group that owns the Unix socket, as a name or GID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub socket_group: Option<String>,
-    /// The TCP address. Clients need TLS and a guest's certificate.
+    /// TCP address on which to serve NBD. Clients must use TLS with a guest certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_tcp: Option<SocketAddr>,
-    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// Whether TCP clients may do without TLS, and then open all volumes.
+    /// Whether TCP clients may connect without TLS. Such clients can open all volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub plain_tcp: bool,
-    /// NBD connections at a time; by default 4096. One user gets at most half of what the others leave.
+    /// Maximum number of concurrent NBD connections; by default 4096. One user can use at most half of the connections
+    /// not used by others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_connections: Option<usize>,
-    /// Whether writes are refused.
+    /// Whether volumes are served read-only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
-    /// How many threads serve the volumes; by default one for two cores, and at most four.
+    /// Number of I/O threads; by default one per two CPU cores, at most four.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
-    /// Memory of each thread for blocks that clones read from their origins; by default `"256MiB"`.
+    /// Cache size per thread for blocks that clones read from their origin snapshots; by default `"256MiB"`.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub snapshot_cache: Option<ByteSize>,
-    /// Only these volumes; all of them when empty.
+    /// Volumes to serve; if empty, all volumes are served.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// The volumes that each user of the Unix socket may open. A `*` in a volume's name stands for any text.
+    /// For each Unix user that connects to the socket, the volumes that the user may open. `*` in a volume name is a
+    /// wildcard.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub users: Option<BTreeMap<String, Vec<String>>>,
 }
 
-/// `[mover]`: the process that copies between the cluster and the stores of this file.
+/// `[mover]`: settings of the mover, which copies data between the cluster and the backup stores in this file.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MoverSection {
-    /// Its name in lists of jobs and stores; the host's name unless told otherwise.
+    /// Mover name, as shown in job and store listings; by default the hostname.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// How often a long backup saves its progress in the store; by default `"5m"`.
+    /// Interval at which a long-running backup checkpoints its progress in the store; by default `"5m"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_interval: Option<Span>,
-    /// Where it serves metrics, instead of `metrics` under `[process]`.
+    /// Address on which this process serves metrics; overrides `metrics` under `[process]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
 }
 
-/// `[process]`: what every process does beside its task.
+/// `[process]`: settings shared by all server processes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ProcessSection {
-    /// What is logged: a level, or a filter as `info,cairn_meta=debug`.
+    /// Log level, or a log filter such as `info,cairn_meta=debug`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log: Option<String>,
-    /// Where logs are appended; standard error unless told otherwise.
+    /// File to append logs to; by default logs go to standard error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_file: Option<PathBuf>,
-    /// Where metrics are served over HTTP for Prometheus.
+    /// Address on which Prometheus metrics are served over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// The file with the bearer token that HTTP clients must show. Every address but loopback needs it.
+    /// File with the bearer token that HTTP clients must present. Required for any non-loopback address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_token_file: Option<PathBuf>,
-    /// Where the process writes its id while it runs.
+    /// File that contains the process ID while the process is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,
-    /// How long threads that serve I/O look for work before they sleep; by default `"200us"`, at most `"65ms"`.
+    /// How long I/O threads busy-poll before they sleep; by default `"200us"`, at most `"65ms"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busy_poll: Option<Span>,
 }

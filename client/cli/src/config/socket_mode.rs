@@ -16,7 +16,8 @@ impl FromStr for SocketMode {
         match u32::from_str_radix(text, 8) {
             Ok(bits @ 0o600..=0o777) => Ok(SocketMode(bits)),
             _ => Err(format!(
-                "`{text}` is no mode for a socket: write 0600 (this user), 0660 (its group too) or 0666 (everybody)"
+                "`{text}` is not a valid socket mode: use 0600 (owner only), 0660 (owner and group) or 0666 (all \
+                 users)"
             )),
         }
     }

@@ -39,7 +39,7 @@ impl fmt::Display for Span {
 
 /// The text is not a length of time.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{0}` is not a length of time: write a number and a unit, as 90s, 10m or 2h")]
+#[error("`{0}` is not a valid duration: use a number and a unit, for example 90s, 10m or 2h")]
 pub struct ParseSpanError(String);
 
 impl std::str::FromStr for Span {

@@ -10,28 +10,29 @@ use serde::{Deserialize, Serialize};
 use super::sections::size;
 use super::{Config, Span};
 
-/// `[stores.NAME]`: one place for backups, for `cairn serve mover` and `cairn store`.
+/// `[stores.NAME]`: one backup store, used by `cairn serve mover` and `cairn store`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreSection {
-    /// `s3://BUCKET/PREFIX` or `file:///PATH`. Required.
+    /// Store URL: `s3://BUCKET/PREFIX` or `file:///PATH`. Required.
     pub url: String,
-    /// The S3 server, as `https://HOST:PORT`; by default AWS.
+    /// S3 endpoint, as `https://HOST:PORT`; by default AWS.
     pub endpoint: Option<String>,
-    /// The bucket's region; by default `us-east-1`.
+    /// S3 region of the bucket; by default `us-east-1`.
     pub region: Option<String>,
-    /// The certificates that vouch for the server, in PEM; by default those of the system.
+    /// PEM file with the CA certificates for verifying the S3 server; by default the system's CA certificates.
     pub ca_file: Option<PathBuf>,
-    /// A file of mode 0600 with the access key; by default the `AWS_…` variables, or the instance's role.
+    /// File with the S3 access key, with mode 0600; by default the `AWS_…` environment variables or the instance role
+    /// are used.
     pub secret_file: Option<PathBuf>,
-    /// The name of its key-encryption key; by default `backup`.
+    /// Name of the store's key-encryption key; by default `backup`.
     pub kek: Option<String>,
-    /// Bytes a second for all jobs of one mover together; by default no limit.
+    /// Bandwidth limit in bytes per second, shared by all jobs of one mover; by default unlimited.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub rate: Option<ByteSize>,
-    /// How long the sweep keeps the objects of a deleted backup; by default `"3d"`.
+    /// Grace period before a sweep (garbage collection) removes the objects of a deleted backup; by default `"3d"`.
     pub grace: Option<Span>,
-    /// How long nobody can destroy a backup. The bucket must have object lock.
+    /// Retention period during which a backup cannot be destroyed. Requires S3 Object Lock on the bucket.
     pub lock: Option<Span>,
 }
 
@@ -72,7 +73,7 @@ impl Config {
     pub fn store(&self, name: &str) -> Result<Settings, Failure> {
         let section = self.stores.get(name).cloned().ok_or_else(|| {
             Failure::usage(format!("the configuration has no section [stores.{name}]"))
-                .hint("Add it, or name the configuration of a mover with --config.")
+                .hint("Add that section, or pass the configuration file of a mover (the backup service) with --config.")
         })?;
         section
             .settings()

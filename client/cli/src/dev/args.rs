@@ -11,11 +11,11 @@ use clap::Args;
 use crate::limits::{DEV_METAS_MAX, DEV_NODES_MAX};
 use crate::serve::args::Socket;
 
-/// Start a whole cluster on this machine: metadata servers, storage nodes, an export
+/// Run a complete development cluster on this machine
 ///
-/// Each is a process of its own. When the volumes can be used it prints a line
-/// `ready nbd+unix:///NAME?socket=DIR/nbd.sock` for each, then `cluster ready`, and stays in the foreground.
-/// Ctrl-C stops everything. All data stays in DIR: start it again and it is back.
+/// The metadata servers, storage nodes and an export run as separate processes. When the volumes are ready, the command
+/// prints `ready nbd+unix:///NAME?socket=DIR/nbd.sock` for each volume, then `cluster ready`, and stays in the
+/// foreground. Ctrl-C stops all processes. All data is kept in DIR: run the command again to restart the cluster.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,
@@ -27,44 +27,46 @@ Examples:
   nbdcopy disk.img 'nbd+unix:///vm1?socket=/tmp/c/nbd.sock'"
 )]
 pub(crate) struct Dev {
-    /// Where everything is kept [default: ./cairn-data]
+    /// Directory for all data of the cluster [default: ./cairn-data]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// A volume to create unless it exists, as demo:1GiB; may be repeated [default: demo:1GiB in a new cluster]
+    /// Volume to create if it does not exist, such as demo:1GiB; may be repeated [default: demo:1GiB in a new cluster]
     #[arg(long = "volume", value_name = "NAME:SIZE")]
     pub(crate) volumes: Vec<VolumeSpec>,
-    /// Storage nodes; adds those that DIR lacks, also while its cluster runs [default: 3, or as many as DIR has]
+    /// Number of storage nodes; missing nodes are added, even while the cluster is running [default: 3, or the number
+    /// already in DIR]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=DEV_NODES_MAX))]
     pub(crate) nodes: Option<u32>,
-    /// Metadata servers: 1, 3 or 5 [default: 3, or as many as DIR has]
+    /// Number of metadata servers: 1, 3 or 5 [default: 3, or the number already in DIR]
     #[arg(long, value_name = "N", value_parser = parse_odd_count)]
     pub(crate) metas: Option<u32>,
-    /// Threads of the export [default: one for two cores, at most 4]
+    /// Number of I/O threads of the export [default: one per two CPU cores, at most 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
     pub(crate) export_threads: Option<u8>,
-    /// Size of each new device file; it takes space only as it is written, and never gives that back [default: 8GiB]
+    /// Size of each new device file; the files are sparse, grow as they are written, and never shrink [default: 8GiB]
     #[arg(long, value_name = "SIZE", value_parser = device_size)]
     pub(crate) device_size: Option<ByteSize>,
-    /// Memory for the indexes of all nodes together; with the default the whole cluster stays within 1GiB [default:
-    /// 512MiB, at most a quarter of the host's memory]
+    /// Total memory budget for the indexes of all nodes; with the default, the entire cluster uses at most 1GiB
+    /// [default: 512MiB, at most a quarter of the host's memory]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory: Option<ByteSize>,
-    /// Make the metadata anew from the devices, when it is lost, damaged or an old copy
+    /// Rebuild the metadata from the devices, if it is lost, corrupt or outdated
     #[arg(long)]
     pub(crate) recover: bool,
-    /// Show the logs of all processes here as well as in DIR/log
+    /// Print the logs of all processes to the terminal, in addition to writing them to DIR/log
     #[arg(long)]
     pub(crate) foreground_logs: bool,
-    /// Start a process again when it dies
+    /// Automatically restart processes that crash
     #[arg(long)]
     pub(crate) supervise: bool,
-    /// Set `rebuild-after`: how long a node may be gone before its replicas are rebuilt on others, as 90s or 2h
+    /// Set `rebuild-after`: how long a node can be down before its replicas are rebuilt on other nodes, such as 90s or
+    /// 2h
     #[arg(long, value_name = "TIME")]
     pub(crate) rebuild_after: Option<Span>,
-    /// Serve the volumes on this TCP address too; clients need TLS and a certificate, except on loopback
+    /// Also serve the volumes over NBD on this TCP address; clients need TLS and a certificate, except on loopback
     #[arg(long, value_name = "ADDR")]
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Serve TCP without TLS too: everybody who reaches the address can read and write the volumes
+    /// Also accept TCP connections without TLS: anyone who can reach the address can read and write the volumes
     #[arg(long)]
     pub(crate) plain_tcp: bool,
     #[command(flatten)]
@@ -87,7 +89,7 @@ impl std::str::FromStr for VolumeSpec {
         let (name, size) = text
             .rsplit_once(':')
             .filter(|(name, _)| !name.is_empty())
-            .ok_or_else(|| format!("`{text}` is not NAME:SIZE: write it as demo:1GiB"))?;
+            .ok_or_else(|| format!("`{text}` is not valid: expected NAME:SIZE, for example demo:1GiB"))?;
         let size = size
             .parse()
             .map_err(|error: cairn_proto::units::ParseByteSizeError| error.to_string())?;
@@ -100,11 +102,11 @@ impl std::str::FromStr for VolumeSpec {
 
 /// A majority of an even number is no smaller than that of the next odd one, and fails sooner.
 fn parse_odd_count(text: &str) -> Result<u32, String> {
-    let number: u32 = text.parse().map_err(|_| "write a number".to_string())?;
+    let number: u32 = text.parse().map_err(|_| "expected a number".to_string())?;
     if number % 2 == 1 && number <= DEV_METAS_MAX {
         Ok(number)
     } else {
-        Err(format!("write an odd number up to {DEV_METAS_MAX}: 1, 3 or 5"))
+        Err(format!("expected an odd number up to {DEV_METAS_MAX}: 1, 3 or 5"))
     }
 }
 
@@ -112,7 +114,7 @@ fn parse_odd_count(text: &str) -> Result<u32, String> {
 fn device_size(text: &str) -> Result<ByteSize, String> {
     const LEAST: ByteSize = ByteSize(32 << 20);
     match text.parse::<ByteSize>().map_err(|error| error.to_string())? {
-        size if size.0 < LEAST.0 => Err(format!("a device needs at least {LEAST}")),
+        size if size.0 < LEAST.0 => Err(format!("the device size must be at least {LEAST}")),
         size => Ok(size),
     }
 }

@@ -82,7 +82,7 @@ pub(crate) fn write_configs(
                 .recursive(true)
                 .mode(0o700)
                 .create(&data)
-                .map_err(|error| Failure::failed(format!("can't make the directory {}: {error}", data.display())))?;
+                .map_err(|error| Failure::failed(format!("can't create the directory {}: {error}", data.display())))?;
         }
         let mut config = Config {
             process: ProcessSection {
@@ -165,12 +165,12 @@ impl ChildExit {
         use std::os::unix::process::ExitStatusExt as _;
         match &self.status {
             Ok(status) => match (status.code(), status.signal()) {
-                (Some(0), _) => "has ended".to_string(),
-                (Some(code), _) => format!("has failed with code {code}"),
+                (Some(0), _) => "exited".to_string(),
+                (Some(code), _) => format!("failed with exit code {code}"),
                 (None, Some(signal)) => format!("was killed by signal {signal}"),
-                (None, None) => "has ended somehow".to_string(),
+                (None, None) => "exited with an unknown status".to_string(),
             },
-            Err(error) => format!("can't be waited for: {error}"),
+            Err(error) => format!("has an unknown exit status (wait failed: {error})"),
         }
     }
 }
@@ -187,7 +187,7 @@ pub(crate) struct ChildProcesses {
 impl ChildProcesses {
     pub(crate) fn new(layout: &Layout) -> Result<ChildProcesses, Failure> {
         let program = std::env::current_exe()
-            .map_err(|error| Failure::failed(format!("can't find the program that runs here: {error}")))?;
+            .map_err(|error| Failure::failed(format!("can't determine the path of the cairn executable: {error}")))?;
         Ok(ChildProcesses {
             layout: layout.clone(),
             program,

@@ -38,16 +38,16 @@ pub(crate) fn prepare(layout: &Layout, memory: &DevState, recover: bool) -> Resu
     let addresses = memory.meta_addresses();
     let metas = used.iter().filter(|part| matches!(part, ChildId::Meta(_))).count();
     if recover && used.is_empty() {
-        let what = format!("{} has no cluster to recover", layout.dir().display());
-        return Err(Failure::usage(what).hint("Name the cluster's directory with --dir."));
+        let what = format!("{} contains no cluster to recover", layout.dir().display());
+        return Err(Failure::usage(what).hint("Specify the cluster's directory with --dir."));
     } else if recover {
         super::recover::begin(layout, memory)?;
     } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
         create_cluster(layout, &addresses)?;
     } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
-        let what = format!("{} has devices, but its metadata is gone", layout.dir().display());
+        let what = format!("{} contains devices, but the cluster's metadata is missing", layout.dir().display());
         return Err(Failure::new(FailureKind::Refused, what)
-            .hint("Nothing was changed. `cairn dev --recover` makes the metadata anew from the devices."));
+            .hint("Nothing was changed. Run `cairn dev --recover` to rebuild the metadata from the devices."));
     }
     let path = layout.credential(OPERATOR);
     let mut operator = Credential::load(&path)?;

@@ -66,8 +66,8 @@ pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         withdraw(layout);
-        let what = format!("{} did not come up in {} s", missing.join(", "), START_BOUND.as_secs());
-        Err(Failure::failed(what).hint("Look at the output of the running `cairn dev`, and at its logs."))
+        let what = format!("{} did not come up within {} s", missing.join(", "), START_BOUND.as_secs());
+        Err(Failure::failed(what).hint("Check the output and the logs of the running `cairn dev`."))
     })
 }
 

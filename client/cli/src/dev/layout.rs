@@ -95,7 +95,7 @@ impl Layout {
     pub(crate) fn new(dir: Option<&Path>) -> Result<Layout, Failure> {
         let dir = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let absolute = std::path::absolute(dir)
-            .map_err(|error| Failure::usage(format!("--dir {} is no path: {error}", dir.display())))?;
+            .map_err(|error| Failure::usage(format!("--dir {} is not a valid path: {error}", dir.display())))?;
         let layout = Layout {
             socket_dir: socket_dir_for(&absolute),
             dir: absolute,
@@ -103,7 +103,7 @@ impl Layout {
         if layout.dir.to_str().is_none() {
             return Err(
                 Failure::usage(format!("--dir {} is not valid UTF-8", layout.dir.display()))
-                    .hint("Choose a directory whose path is."),
+                    .hint("Choose a directory whose path is valid UTF-8."),
             );
         }
         Ok(layout)
@@ -122,8 +122,8 @@ impl Layout {
         ] {
             let make = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             make.map_err(|error| {
-                Failure::failed(format!("can't make the directory {}: {error}", dir.display()))
-                    .hint("Choose a short path where this user may write, as --dir /var/tmp/cairn.")
+                Failure::failed(format!("can't create the directory {}: {error}", dir.display()))
+                    .hint("Choose a short path that this user can write to, for example --dir /var/tmp/cairn.")
             })?;
             check_private(&dir)?;
         }
@@ -146,10 +146,10 @@ impl Layout {
         };
         open().map_err(|error| {
             Failure::failed(format!(
-                "can't open {} to the users of the socket: {error}",
+                "can't give the socket's users access to {}: {error}",
                 dir.display()
             ))
-            .hint("This user must be in the group of --socket-group.")
+            .hint("This user must be a member of the group given with --socket-group.")
         })
     }
 
@@ -281,22 +281,23 @@ fn percent_encoded(path: &OsStr) -> String {
 /// cluster's private key through that link, which leaks the key to that user or overwrites a file of the current user.
 fn check_private(dir: &Path) -> Result<(), Failure> {
     let found = fs::symlink_metadata(dir)
-        .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;
+        .map_err(|error| Failure::failed(format!("can't access the directory {}: {error}", dir.display())))?;
     let user = rustix::process::geteuid().as_raw();
     let (message, hint) = if !found.is_dir() {
-        ("is a link, not a directory", "Name the directory itself.".to_string())
+        ("is a symbolic link, not a directory", "Specify the real directory instead of the link.".to_string())
     } else if found.uid() != user {
-        let message = "belongs to another user, who could read and change the cluster";
+        let message = "is owned by another user, who could read and modify the cluster's data";
         (
             message,
-            "Choose a directory of your own that has a short path, with --dir.".to_string(),
+            "Use --dir to choose a directory that you own and that has a short path.".to_string(),
         )
     } else if found.mode() & 0o022 != 0 {
         let hint = format!(
-            "Run `chmod 700 {}`. If its file system has no Unix permissions, choose another one with --dir.",
+            "Run `chmod 700 {}`. If that file system does not support Unix permissions, choose another directory \
+             with --dir.",
             quote_path(dir)
         );
-        ("can be changed by other users", hint)
+        ("is writable by other users", hint)
     } else {
         return Ok(());
     };
@@ -353,7 +354,7 @@ mod tests {
                 .create()
                 .unwrap_err()
                 .message
-                .contains("can be changed by other users")
+                .contains("is writable by other users")
         );
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
         fs::remove_dir(dir.join("run")).unwrap();

@@ -54,9 +54,9 @@ impl DirLock {
             };
             return Err(Failure::new(
                 FailureKind::Occupied,
-                format!("another cairn dev{owner} runs in {}", layout.dir().display()),
+                format!("another cairn dev{owner} is already running in {}", layout.dir().display()),
             )
-            .hint("Use the cluster that it runs, stop it with Ctrl-C, or choose another directory with --dir."));
+            .hint("Use the running cluster, stop it with Ctrl-C, or choose another directory with --dir."));
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(what)?;
         writeln!(file, "{}", std::process::id()).map_err(what)?;
@@ -125,9 +125,9 @@ pub(crate) fn stop_leftovers(layout: &Layout) -> Result<Vec<(ChildId, u32)>, Fai
             let (part, pid) = running(layout).into_iter().next().unwrap_or((ChildId::Export, 0));
             return Err(Failure::new(
                 FailureKind::Occupied,
-                format!("{part} of an earlier start (process {pid}) can't be killed"),
+                format!("can't kill {part} (process {pid}), left over from a previous run"),
             )
-            .hint("It may hang in the kernel: look at its disk, and start again."));
+            .hint("The process may be stuck in kernel I/O. Check its disk, then try again."));
         }
     }
     Ok(found)

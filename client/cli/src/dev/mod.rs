@@ -89,19 +89,19 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
             .iter()
             .map(|(part, pid)| format!("{part} (process {pid})"))
             .collect();
-        say!("stopped what an earlier start had left running: {}", names.join(", "));
+        say!("stopped processes left over from a previous run: {}", names.join(", "));
     }
     layout.grant_socket_access(socket_access(&args.socket)?)?;
     let mut memory = DevState::load(&layout.state())?;
     let (metas, nodes) = counts(&memory, args)?;
     for part in memory.assign(metas, nodes)? {
-        say!("a port of {part} was taken by another process: it has another one now");
+        say!("a port of {part} is in use by another process: assigned a new port");
     }
     let node_memory = node_memory(args.memory, host_memory(), memory.counts().1)?;
     memory.store(&layout.state())?;
     let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
     if memory.was_ready() && args.device_size.is_some() {
-        say!("--device-size is for new devices only; those that exist stay as they are");
+        say!("--device-size applies only to new devices; existing devices keep their size");
     }
     // Create the key only for a new cluster: a key that the user has deleted must not be replaced by a different key
     // with the same name.
@@ -178,9 +178,9 @@ fn node_memory(requested: Option<ByteSize>, host: Option<ByteSize>, nodes: u32) 
     let most = host.unwrap_or(all);
     if !(least.0..=most.0).contains(&all.0) {
         let failure = Failure::usage(format!(
-            "--memory is {all}, but {nodes} nodes on this host can have {least} to {most}"
+            "--memory is {all}, but for {nodes} nodes on this host it must be between {least} and {most}"
         ));
-        return Err(failure.hint("Give --memory a size in that range."));
+        return Err(failure.hint("Set --memory to a size in that range."));
     }
     Ok(ByteSize((all.0 / u64::from(nodes)) >> 20 << 20))
 }
@@ -193,7 +193,7 @@ fn counts(memory: &DevState, args: &Dev) -> Result<(u32, u32), Failure> {
     }
     let (metas, nodes) = memory.counts();
     let refuse =
-        |what: String| Err(Failure::usage(what).hint("Leave the option out, or choose another directory with --dir."));
+        |what: String| Err(Failure::usage(what).hint("Omit the option, or choose another directory with --dir."));
     if args.metas.is_some_and(|wanted| wanted != metas) {
         return refuse(format!(
             "the cluster in this directory has {}: --metas can't change that",
@@ -202,10 +202,10 @@ fn counts(memory: &DevState, args: &Dev) -> Result<(u32, u32), Failure> {
     }
     match args.nodes {
         Some(wanted) if wanted < nodes => Err(Failure::usage(format!(
-            "the cluster in this directory has {}: with fewer, replicas would be out of reach",
+            "the cluster in this directory has {}: starting fewer would make replicas unreachable",
             count(nodes.into(), "storage node")
         ))
-        .hint("Nothing was changed. Leave --nodes out. `cairn node drain NAME` moves all replicas off a node.")),
+        .hint("Nothing was changed. Omit --nodes. To move all replicas off a node, run `cairn node drain NAME`.")),
         Some(wanted) => Ok((metas, wanted)),
         None => Ok((metas, nodes)),
     }
@@ -240,7 +240,7 @@ impl Cluster<'_> {
         );
         if let Some(dir) = self.layout.separate_socket_dir() {
             say!(
-                "that path is too long for Unix sockets, so they are in {}",
+                "the cluster directory's path is too long for Unix sockets, so the sockets are in {}",
                 dir.display()
             );
         }
@@ -256,7 +256,7 @@ impl Cluster<'_> {
         let mut sockets = Sockets::new(self.layout, self.meta.clone());
         sockets.attach_all(volumes.iter().map(String::as_str)).await;
         let operator = self.layout.credential(credentials::OPERATOR);
-        console::start_on_loopback(0, |url| say!("the console is at {url}"), &self.meta, operator).await?;
+        console::start_on_loopback(0, |url| say!("the web console is at {url}"), &self.meta, operator).await?;
         self.announce(&volumes)?;
         let following = sockets.follow();
         tokio::pin!(following);
@@ -327,14 +327,14 @@ impl Cluster<'_> {
                     let bound = START_BOUND.as_secs();
                     let logs = layout.dir().join("log");
                     if !self.state.was_ready() {
-                        let what = format!("the cluster is not ready after {bound} s: it waits for {missing}");
-                        return Err(Failure::failed(what).hint(format!("The logs in {} may tell why.", logs.display())));
+                        let what = format!("the cluster is not ready after {bound} s: still waiting for {missing}");
+                        return Err(Failure::failed(what).hint(format!("Check the logs in {} for the cause.", logs.display())));
                     }
                     // Keep running: the cluster holds data, and saving or repairing that data needs the processes that
                     // did start.
                     say!(
-                        "the cluster is not ready after {bound} s and stays as it is: it waits for {missing}. The logs in \
-                         {} may tell why; Ctrl-C stops it.",
+                        "the cluster is not ready after {bound} s and keeps running: still waiting for {missing}. \
+                         Check the logs in {} for the cause, or press Ctrl-C to stop it.",
                         logs.display()
                     );
                 }
@@ -368,14 +368,14 @@ impl Cluster<'_> {
                 || progress.dead("node") * 2 > nodes;
             if hopeless {
                 let what = format!(
-                    "{part} {} during the start; its log ends with\n{tail}",
+                    "{part} {} during startup; last lines of its log:\n{tail}",
                     ended.describe()
                 );
-                return Err(Failure::failed(what).hint(format!("All of it is in {}.", log.display())));
+                return Err(Failure::failed(what).hint(format!("The full log is in {}.", log.display())));
             }
-            say!("its log ends with\n{tail}");
+            say!("last lines of the process's log:\n{tail}");
         }
-        say!("start it again with: {}", self.parts.command_line(part));
+        say!("restart the process with: {}", self.parts.command_line(part));
         Ok(())
     }
 
@@ -393,7 +393,7 @@ impl Cluster<'_> {
         for part in due {
             if !running.iter().any(|(other, _)| *other == part) {
                 self.parts.start(part)?;
-                say!("started {part} again");
+                say!("restarted {part}");
             }
         }
         Ok(())
@@ -424,8 +424,8 @@ impl Cluster<'_> {
                 if let Some(address) = self.args.nbd_tcp {
                     text.push_str(&match is_plain_tcp(self.args) {
                         true => format!(
-                            "Over TCP: nbd://{address}/{volume}\n  \
-                             Every user who reaches that address can read and write all volumes.\n"
+                            "Over TCP: nbd://{address}/{volume}\n  Anyone who can connect to that address can read and \
+                         write all volumes.\n"
                         ),
                         false => format!(
                             "Over TCP, at {address}, QEMU needs `tls-hostname=cairn` and a certificate:\n  \
@@ -435,11 +435,11 @@ impl Cluster<'_> {
                 }
             }
             None => text.push_str(&format!(
-                "\nMake a disk:\n  {program} --config {config} volume create demo 1GiB\n"
+                "\nCreate a volume:\n  {program} --config {config} volume create demo 1GiB\n"
             )),
         }
         text.push_str(&format!(
-            "Look at the cluster:\n  {program} --config {config} status\nCtrl-C stops it; the data stays.\n"
+            "Check the cluster:\n  {program} --config {config} status\nCtrl-C stops the cluster; its data is kept.\n"
         ));
         text
     }
@@ -450,7 +450,7 @@ impl Cluster<'_> {
         let killed = tokio::select! {
             killed = self.parts.stop() => killed,
             signal = self.signals.next() => {
-                say!("a second {signal}: killing the processes");
+                say!("second {signal} received: killing the processes");
                 self.parts.kill().await;
                 Vec::new()
             }
@@ -468,7 +468,7 @@ impl Cluster<'_> {
             FailureKind::Failed,
             format!("had to kill {}, which did not stop in time", names.join(", ")),
         )
-        .hint("Nothing that was written is lost by that; the log may tell what held it up."))
+        .hint("No written data was lost. The log may show what delayed the shutdown."))
     }
 }
 

@@ -39,10 +39,10 @@ pub(crate) enum ProbeError {
 impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ProbeError::Io(error) => write!(f, "the export does not answer: {error}"),
-            ProbeError::Protocol(what) => write!(f, "what answers on the socket does not speak NBD: {what}"),
-            ProbeError::Refused(message) => write!(f, "the export refuses it: {message}"),
-            ProbeError::Read(errno) => write!(f, "reading its first block fails with error {errno}"),
+            ProbeError::Io(error) => write!(f, "the export (NBD server) is not responding: {error}"),
+            ProbeError::Protocol(what) => write!(f, "the server on the socket does not speak NBD: {what}"),
+            ProbeError::Refused(message) => write!(f, "the export (NBD server) refused the volume: {message}"),
+            ProbeError::Read(errno) => write!(f, "reading the volume's first block failed with error {errno}"),
         }
     }
 }
@@ -58,7 +58,7 @@ impl From<io::Error> for ProbeError {
 pub(crate) async fn read_first_block(socket: &Path, volume: &str) -> Result<(), ProbeError> {
     let mut stream = UnixStream::connect(socket).await?;
     if stream.read_u64().await? != MAGIC || stream.read_u64().await? != OPTION_MAGIC {
-        return Err(ProbeError::Protocol("it greets otherwise"));
+        return Err(ProbeError::Protocol("unexpected handshake"));
     }
     stream.read_u16().await?;
     choose(&mut stream, volume).await?;
@@ -70,7 +70,7 @@ pub(crate) async fn read_first_block(socket: &Path, volume: &str) -> Result<(), 
     request.extend(READ_BYTES.to_be_bytes());
     stream.write_all(&request).await?;
     if stream.read_u32().await? != REPLY_MAGIC {
-        return Err(ProbeError::Protocol("its answer to a read is none"));
+        return Err(ProbeError::Protocol("invalid reply to a read request"));
     }
     let errno = stream.read_u32().await?;
     stream.read_u64().await?;
@@ -102,7 +102,7 @@ async fn choose(stream: &mut UnixStream, volume: &str) -> Result<(), ProbeError>
         let reply = stream.read_u32().await?;
         let length = stream.read_u32().await?;
         if magic != OPTION_REPLY_MAGIC || length > REPLY_BYTES_MAX {
-            return Err(ProbeError::Protocol("its answer to the choice of a volume is none"));
+            return Err(ProbeError::Protocol("invalid reply to the request to open a volume"));
         }
         let mut message = vec![0; length as usize];
         stream.read_exact(&mut message).await?;

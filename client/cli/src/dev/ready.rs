@@ -56,8 +56,8 @@ impl Progress {
         let names: Vec<String> = self.dead.borrow().iter().map(ChildId::to_string).collect();
         match names.len() {
             0 => String::new(),
-            1 => format!(" ({} does not run)", names[0]),
-            _ => format!(" ({} do not run)", names.join(", ")),
+            1 => format!(" ({} is not running)", names[0]),
+            _ => format!(" ({} are not running)", names.join(", ")),
         }
     }
 
@@ -123,7 +123,7 @@ impl Startup<'_> {
             .is_err()
         {
             say!(
-                "the mover does not answer: {} may tell why",
+                "the mover (backup service) is not responding: check {} for the cause",
                 self.layout.log(ChildId::Mover).display()
             );
         }
@@ -145,20 +145,20 @@ impl Startup<'_> {
     }
 
     async fn wait_for_leader(&self) {
-        self.progress.wait_for("the metadata servers to choose a leader");
+        self.progress.wait_for("the metadata servers to elect a leader");
         loop {
             match self.meta.status().await {
                 Ok(status)
                     if status.leader_id.is_some()
                         && (!(self.is_new || self.is_recovered) || self.have_joined(&status)) =>
                 {
-                    say!("metadata is up, meta-{} leads ({})", status.leader_id(), self.elapsed());
+                    say!("metadata servers are up, meta-{} is the leader ({})", status.leader_id(), self.elapsed());
                     return;
                 }
                 Ok(_) => (),
                 Err(error) => self
                     .progress
-                    .wait_for(format!("the metadata servers to choose a leader: {error}")),
+                    .wait_for(format!("the metadata servers to elect a leader: {error}")),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -235,7 +235,7 @@ impl Startup<'_> {
                 if volume.size_bytes != spec.size.0 {
                     let size = ByteSize(volume.size_bytes);
                     say!(
-                        "volume {} exists and has {size}, not {}: `cairn volume resize` makes it larger",
+                        "volume {} already exists with size {size}, not {}: use `cairn volume resize` to grow it",
                         spec.name,
                         spec.size
                     );
@@ -349,7 +349,7 @@ impl Startup<'_> {
             let error = volumes.last_error.lock().map(|last| last.clone()).unwrap_or_default();
             let waiting_for = count(waiting.len() as u64, "volume");
             self.progress
-                .wait_for(format!("{waiting_for} to answer a read: {names}{error}"));
+                .wait_for(format!("{waiting_for} to become readable: {names}{error}"));
             tokio::select! {
                 probed = probes.join_next() => if let Some(Ok((name, exists))) = probed {
                     waiting.remove(&name);

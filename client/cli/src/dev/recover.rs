@@ -22,7 +22,7 @@ use crate::serve::meta::failure;
 pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
     let operator = Credential::load(layout.credential(OPERATOR))?;
     let key = operator.cluster_key.clone();
-    let key = key.ok_or_else(|| Failure::new(FailureKind::Denied, "operator.cairn does not hold the cluster key"))?;
+    let key = key.ok_or_else(|| Failure::new(FailureKind::Denied, "the credential file operator.cairn does not contain the cluster key"))?;
     let old: Vec<ChildId> = (1..=memory.counts().0)
         .map(ChildId::Meta)
         .filter(|part| layout.data(*part).exists())
@@ -40,9 +40,10 @@ pub(super) fn begin(layout: &Layout, memory: &DevState) -> Result<(), Failure> {
         .into_iter()
         .max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
     if newest.is_none() {
-        say!("no old metadata can be read: the devices bring back the volumes that were used, and their snapshots");
-        say!("you lose volumes that were never used, names and dates of snapshots, schedules, settings and events");
-        say!("make your own credentials anew with `cairn access create`, and schedules with `cairn schedule set`");
+        say!("the old metadata is unreadable: volumes that have been used, and their snapshots, will be recovered \
+             from the devices");
+        say!("not recoverable: volumes that were never used, snapshot names and dates, schedules, settings and events");
+        say!("recreate your credentials with `cairn access create`, and your schedules with `cairn schedule set`");
     }
     let bootstrap = Bootstrap::with_key(operator.cluster, key, 1, &memory.meta_addresses()[0]);
     let mut bootstrap = bootstrap
@@ -82,13 +83,13 @@ pub(super) async fn detect_stale_metadata(meta: MetaClient) -> Failure {
 pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progress: &Progress) {
     let command = format!("cairn --config {} meta recover status", quote_path(layout.config()));
     progress.wait_for(format!(
-        "all devices to tell what they hold; if one is lost, see `{command}`"
+        "all devices to report their contents; if a device is lost, see `{command}`"
     ));
     loop {
         match meta.get_recovery(admin::GetRecoveryRequest {}).await {
             Ok(now) if !now.recovering && now.volumes.is_empty() => return,
             Ok(now) if !now.recovering => {
-                return say!("a decision is due for {}: {command}", count(now.volume_count, "volume"));
+                return say!("recovery needs an operator decision for {}: run `{command}`", count(now.volume_count, "volume"));
             }
             Ok(now) if now.missing_devices.is_empty() && now.nodes_heard.len() >= nodes as usize => {
                 let finished = meta.finish_recovery(admin::FinishRecoveryRequest::default()).await;

@@ -60,15 +60,15 @@ impl DevState {
         };
         let memory: DevState = toml::from_str(&text).map_err(|error| {
             Failure::failed(format!("{} is damaged: {}", path.display(), error.message()))
-                .hint("It holds the ports of the cluster's processes: restore it, or choose another directory.")
+                .hint("This file records the ports of the cluster's processes. Restore it, or choose another directory.")
         })?;
         if memory.version != VERSION {
             return Err(Failure::failed(format!(
-                "{} has version {}; this cairn knows version {VERSION}",
+                "{} has format version {}, but this cairn binary supports version {VERSION}",
                 path.display(),
                 memory.version
             ))
-            .hint("Use the cairn that made this directory, or choose another directory."));
+            .hint("Use the Cairn release that created this directory, or choose another directory."));
         }
         Ok(memory)
     }
@@ -200,7 +200,8 @@ fn port_in_use(part: ChildId, port: u16) -> Failure {
         format!("port {port} of {part} is in use by another process"),
     )
     .hint(format!(
-        "The cluster was made with it. `ss -ltnp 'sport = :{port}'` shows who has it: stop that, and start again."
+        "The cluster was created with this port. Find the process with `ss -ltnp 'sport = :{port}'`, stop it, and \
+         try again."
     ))
 }
 
@@ -239,7 +240,7 @@ impl PortAllocator {
         Err(Failure::new(
             FailureKind::Occupied,
             format!(
-                "found no free port among {PORT_ATTEMPTS_MAX} from {} to {}",
+                "no free port found after {PORT_ATTEMPTS_MAX} attempts in the range {} to {}",
                 PORTS.start,
                 PORTS.end - 1
             ),

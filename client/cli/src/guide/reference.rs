@@ -63,15 +63,15 @@ fn members<'a>(source: &'a str, head: &str) -> Vec<(&'a str, String)> {
 fn commands() -> String {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
-    let mut page = "# Commands\n\n`cairn help` prints the same, and `cairn man DIR` writes manual pages. \
-        [Conventions](conventions.md) has sizes,\nsignals and the form of errors.\n"
+    let mut page = "# Commands\n\n`cairn help` prints the same text, and `cairn man DIR` generates man pages.\n\
+        [Conventions](conventions.md) describes size units, signals and the format of errors.\n"
         .to_string();
     let overview = |it: &Command| {
         let link = format!("[`{0}`](#cairn-{0})", it.get_name());
         [link, it.get_about().unwrap().to_string()]
     };
-    page += &table(["command", "what it does"], root.get_subcommands().map(overview));
-    page += "\nEvery command takes these options:\n";
+    page += &table(["command", "description"], root.get_subcommands().map(overview));
+    page += "\nEvery command accepts these options:\n";
     let global = root.get_arguments().filter(|it| it.is_global_set());
     page += &table(["option", "meaning"], global.map(argument));
     page += &format!("\n```text\n{}\n```\n", root.get_after_help().unwrap());
@@ -143,10 +143,12 @@ fn configuration() -> String {
         )
     };
     let mut page = "# Configuration file\n\n\
-        The file is TOML. Unknown keys are refused, paths are relative to the file, and flags override it. All processes of a\n\
-        host can share one file: each reads its own section, `[cluster]` and `[process]`. Sizes and durations are text, such as\n\
-        `\"8GiB\"` and `\"7d\"`. The column SIGHUP names the keys that [change without a restart](conventions.md#signals).\n\
-        [`cairn setup`](../install/three-hosts.md) writes the first one.\n"
+        The configuration file is in TOML format. Unknown keys are rejected, relative paths are resolved from the\n\
+        file's directory, and command-line flags override the file. All processes on a host can share one file: each\n\
+        reads its own section, plus `[cluster]` and `[process]`. Sizes and durations are strings, such as\n\
+        `\"8GiB\"` and `\"7d\"`. The SIGHUP column marks the keys that can be\n\
+        [reloaded without a restart](conventions.md#signals).\n\
+        [`cairn setup`](../install/three-hosts.md) creates the initial file.\n"
         .to_string();
     page += &keys("", "Config");
     // Each section begins with "/// `[name]`: what it is".
@@ -165,15 +167,16 @@ fn configuration() -> String {
 const API: &str = "\
 # API and JSON
 
-The metadata servers serve the gRPC package `cairn.admin.v1`, over TLS 1.3 with the certificate of a credential. Its
-sources are in [`proto/api/proto/admin/`](../../../proto/api/proto/admin). [Roles](roles.md) says who may call what.
+The metadata servers serve the gRPC package `cairn.admin.v1` over TLS 1.3. Clients authenticate with the certificate of
+a credential. The protobuf definitions are in [`proto/api/proto/admin/`](../../../proto/api/proto/admin).
+[Roles](roles.md) lists the calls that each role is permitted to make.
 
-`cairn --json` prints these messages; [Conventions](conventions.md#json) says which command prints which.
+`cairn --json` prints these messages; [Conventions](conventions.md#json) lists the message that each command prints.
 
-- Every key is always there. What is absent or unspecified is `null`.
-- An enum is text in lower case, as listed here.
-- Numbers are numbers, except for `fixed64`: many parsers would round those, so they are text.
-- Fields of `bytes` are left out.
+- Every key is always present. Absent or unspecified values are `null`.
+- Enum values are lower-case strings, as listed on this page.
+- Numeric fields are JSON numbers, except `fixed64` fields, which are strings because many parsers would round them.
+- Fields of type `bytes` are omitted.
 ";
 
 fn api() -> String {
@@ -197,7 +200,7 @@ fn api() -> String {
             let call = format!("[{}](#{})", it.name(), it.input().name().to_lowercase());
             [call, link(it.output().name()), comment!(it)]
         });
-        page += &table(["call", "answer", "meaning"], rows);
+        page += &table(["call", "response", "meaning"], rows);
     }
     page += "\n## Messages\n";
     for message in descriptors()
@@ -224,7 +227,7 @@ fn api() -> String {
         let rows = values.map(|it| [format!("`{}`", it.name()[prefix..].to_lowercase()), comment!(it)]);
         page += &table(["value", "meaning"], rows);
     }
-    page += "\n## Errors\n\nEach error has one of these codes in the gRPC metadata `cairn-code`.\n";
+    page += "\n## Errors\n\nEach error carries one of these codes in the gRPC metadata key `cairn-code`.\n";
     let source = read("proto/api/src/code.rs");
     let row = |(line, comment): (&str, String)| [format!("`{}`", line.split('"').nth(1).unwrap()), comment];
     page + &table(["code", "meaning"], members(&source, "\ncodes! {").into_iter().map(row))
@@ -238,13 +241,13 @@ fn events() -> String {
         [format!("`{}`", kind.unwrap()), comment]
     };
     let rows = members(&source, "pub enum EventKind {").into_iter().map(row);
-    "# Events\n\n`cairn events` lists what has happened. Each is an [Event](api.md#event) of one of these kinds.\n"
+    "# Events\n\n`cairn events` shows the event log. Each [Event](api.md#event) has one of these kinds.\n"
         .to_string()
         + &table(["kind", "meaning"], rows)
 }
 
 fn metrics() -> String {
-    let mut page = "# Metrics\n\n[Monitoring](../operate/monitoring.md) says how to collect them, and when to alert.\n"
+    let mut page = "# Metrics\n\n[Monitoring](../operate/monitoring.md) explains metric collection and alerting.\n"
         .to_string();
     for (who, metrics) in catalog::ALL {
         let (title, more) = who.split_once('.').unwrap();
@@ -261,15 +264,17 @@ fn metrics() -> String {
 const ROLES: &str = "\
 # Roles
 
-Which role may make which call. [Credentials](../operate/credentials.md) explains the roles. A test tries each cell
-against a real server.
+This table shows which API calls each role is permitted to make. [Credentials](../operate/credentials.md) explains the
+roles. An automated test verifies each cell against a real server.
 
-- *t*: only for the volumes of its tenants. *r*: only for volumes that it was asked to repair or to restore.
-- *meta* is a running metadata server. Role `guest` may call nothing.
-- Role `backup` deletes only the snapshots that its own credential has taken.
-- All tenants may list, read and clone a snapshot with `--public`.
-- Whoever may read a clone may also read its origins.
-- A clone of another tenant keeps a snapshot from being deleted. A reader of another tenant does not.
+- *t*: only for volumes of the credential's tenants.
+- *r*: only for volumes that the caller has been assigned to repair or restore.
+- *meta* is a running metadata server. The `guest` role is not permitted to make any call.
+- The `backup` role can delete only snapshots that were created with the same credential.
+- All tenants can list, read and clone a snapshot that is marked `--public`.
+- Permission to read a clone includes permission to read its origin snapshots.
+- A snapshot cannot be deleted while another tenant has a clone of it. Another tenant that is only reading the snapshot
+  does not block its deletion.
 ";
 
 fn roles() -> String {

@@ -20,40 +20,41 @@ use crate::context;
 use crate::limits::META_DEADLINE;
 use crate::output;
 
-/// Show the cluster in a browser on this host, with your own credential.
+/// Run a local web console, using your own credential.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-It prints an address that works once, and a new one after each use. Ctrl-C stops it.
+The command prints a single-use login URL, and a new one after each use. Press Ctrl-C to stop the console.
 
 Examples:
   cairn console
   ssh -t -L 7480:127.0.0.1:7480 host-1 cairn console --port 7480")]
 pub(crate) struct Console {
-    /// The port on 127.0.0.1 [default: any free one]
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 }
 
-/// Run a web console for a team, with TLS and a token.
+/// Run a shared web console, with TLS and token authentication.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Everybody with the token acts as the console's credential.
+Anyone who has the token gets the permissions of the console's credential.
 
 Example:
   cairn access create console --role observer --out console.cairn
   cairn serve console --credential console.cairn --listen 0.0.0.0:7480 \\
     --token-file token --tls-cert cert.pem --tls-key key.pem")]
 pub(crate) struct TeamConsole {
-    /// Where it listens
+    /// Address to listen on, as IP:PORT
     #[arg(long, value_name = "ADDR")]
     listen: SocketAddr,
-    /// File with the token that people sign in with
+    /// File with the token that users sign in with
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
-    /// Its certificate and chain, as PEM. It answers only to the names in the certificate
+    /// PEM file with the TLS certificate and its chain. The console only accepts requests for the host names in the
+    /// certificate
     #[arg(long, value_name = "FILE")]
     tls_cert: PathBuf,
-    /// The ECDSA or RSA key of the certificate, as PEM
+    /// PEM file with the certificate's ECDSA or RSA private key
     #[arg(long, value_name = "FILE")]
     tls_key: PathBuf,
 }
@@ -123,7 +124,7 @@ async fn start(
             FailureKind::Occupied,
             format!("can't serve the console on {address}: {error}"),
         )
-        .hint("Choose another port, or end what uses it.")
+        .hint("Choose another port, or stop the process that is using this one.")
     };
     let listener = TcpListener::bind(address).await.map_err(occupied)?;
     let bound = listener.local_addr().map_err(occupied)?;
@@ -152,8 +153,9 @@ async fn start(
 fn dev_note(dir: &Path) -> String {
     let dir = quote_path(dir);
     format!(
-        "This cluster is a `cairn dev`, without systemd. Commands need `--config {dir}/cairn.toml`. The logs are in \
-         `{dir}/log`. Instead of `systemctl`, start node N with `cairn serve node --config {dir}/conf/node-N.toml`."
+        "This cluster was started with `cairn dev` and does not use systemd. Commands need `--config \
+         {dir}/cairn.toml`. The logs are in `{dir}/log`. Instead of `systemctl`, start node N with `cairn serve node \
+         --config {dir}/conf/node-N.toml`."
     )
 }
 

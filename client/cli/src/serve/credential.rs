@@ -23,7 +23,7 @@ pub(super) fn client(found: &LoadedCredential, roles: &[Role], doing: &str) -> R
     let path = found.path.display();
     let role = roles[0];
     let problem = if found.credential.cluster_key.is_some() && !crate::dev::owns(&found.path) {
-        "has the cluster key".to_string()
+        "contains the cluster key".to_string()
     } else if roles.iter().any(|role| own.has(*role)) {
         return Ok(client);
     } else {
@@ -31,10 +31,10 @@ pub(super) fn client(found: &LoadedCredential, roles: &[Role], doing: &str) -> R
     };
     Err(Failure::new(
         FailureKind::Denied,
-        format!("`{name}` ({path}) {problem} and may not {doing}"),
+        format!("credential `{name}` ({path}) {problem}, so it is not permitted to {doing}"),
     )
     .hint(format!(
-        "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
+        "Pass another credential file with --credential. Create one with `cairn access create NAME --role {role}`."
     )))
 }
 
@@ -133,7 +133,7 @@ impl CredentialWatcher {
     /// Passes the metadata server addresses in `credential` to the client, if the operator has changed them.
     fn take_addresses(&mut self, credential: &Credential) {
         if credential.meta != self.loaded.credential.meta && !credential.meta.is_empty() {
-            tracing::info!("the metadata servers are listed at {}", credential.meta.join(", "));
+            tracing::info!("metadata server addresses in the credential file: {}", credential.meta.join(", "));
             self.client.set_configured_endpoints(credential.meta.clone());
             self.last_addresses.clone_from(&credential.meta);
         }
@@ -148,7 +148,7 @@ impl CredentialWatcher {
         });
         let complaint = self.read().err().or(unkept);
         if let Some(message) = complaint.as_ref().filter(|_| complaint != self.last_warning) {
-            tracing::warn!("{message}; the process goes on with what it has");
+            tracing::warn!("{message}; continuing with the credential and server addresses already loaded");
         }
         self.last_warning = complaint;
     }
@@ -157,13 +157,14 @@ impl CredentialWatcher {
         let mut file = Credential::load(&self.loaded.path).map_err(|error| error.to_string())?;
         if self.gains_cluster_key(&file) {
             return Err(format!(
-                "{} has the cluster key now: put a file without role meta there",
+                "credential file {} now contains the cluster key, which this service must not hold: replace it with \
+                 a credential without role meta",
                 self.loaded.path.display()
             ));
         }
         let identity = self.client.identity();
         if !identity.key().claims.is_self_issued() && identity.rotate(&file)? {
-            tracing::info!(key = %identity.key().fingerprint, "using the new key of the credential");
+            tracing::info!(key = %identity.key().fingerprint, "switched to the new key in the credential file");
         }
         if file.cluster != identity.cluster() {
             return Ok(());
@@ -179,7 +180,7 @@ impl CredentialWatcher {
             file.meta = members;
             rewrite(&self.loaded.path, &file).map_err(|error| {
                 format!(
-                    "can't update {} ({error}): write `meta = {:?}` there",
+                    "can't update {} ({error}): set `meta = {:?}` in that file manually",
                     self.loaded.path.display(),
                     file.meta
                 )
@@ -192,7 +193,7 @@ impl CredentialWatcher {
 
 fn rewrite(path: &Path, credential: &Credential) -> std::io::Result<()> {
     if std::fs::metadata(path)?.uid() != rustix::process::geteuid().as_raw() {
-        return Err(std::io::Error::other("it belongs to another user"));
+        return Err(std::io::Error::other("the file is owned by another user"));
     }
     credential.save(path)
 }

@@ -20,7 +20,7 @@ use crate::commands::block;
 use crate::context;
 use crate::limits::CSI_BACKLOG;
 
-/// Run the CSI plugin, by which Kubernetes and Nomad create and mount volumes.
+/// Run the CSI plugin, which lets Kubernetes and Nomad create and mount volumes.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("services").required(true).multiple(true))]
 #[command(after_help = "\
@@ -29,19 +29,21 @@ Examples:
   cairn csi --endpoint unix:///csi/csi.sock --controller --credential csi.cairn
   cairn csi --endpoint unix:///csi/csi.sock --node host-1")]
 pub(crate) struct Csi {
-    /// The socket to listen on, as unix:///PATH
+    /// Socket to listen on, as unix:///PATH
     #[arg(long, value_name = "URL", env = "CSI_ENDPOINT", hide_env_values = true, value_parser = socket_path)]
     endpoint: PathBuf,
-    /// Create, expand and delete volumes and snapshots. It needs a credential with role provisioner
+    /// Run the CSI controller service, which creates, expands and deletes volumes and snapshots. Requires a credential
+    /// with the provisioner role
     #[arg(long, group = "services")]
     controller: bool,
-    /// Mount volumes on this host, which has this name in Kubernetes or Nomad. It needs the host's export
+    /// Run the CSI node service, which mounts volumes on this host. NAME is the host's name in Kubernetes or Nomad.
+    /// Requires an export on this host
     #[arg(long, value_name = "NAME", group = "services", value_parser = NonEmptyStringValueParser::new())]
     node: Option<String>,
-    /// The directory of the export that makes the devices [default: as for `cairn attach --block`]
+    /// Runtime directory of the export that creates the block devices [default: same as for `cairn attach --block`]
     #[arg(long, value_name = "DIR", requires = "node")]
     dir: Option<PathBuf>,
-    /// What makes the devices: nbd, or loop for tests only
+    /// Block device driver: nbd, or loop for testing only
     #[arg(long, value_name = "DRIVER", default_value = "nbd", requires = "node")]
     block: Driver,
 }
@@ -50,7 +52,7 @@ pub(crate) fn run(global: &Global, args: &Csi) -> Result<(), Failure> {
     let mut plugin = Plugin::default();
     if args.controller {
         let found = context::credential(global, &context::command_config(global)?)?;
-        let meta = credential::client(&found, &[Role::Provisioner, Role::Operator], "be a CSI controller")?;
+        let meta = credential::client(&found, &[Role::Provisioner, Role::Operator], "run a CSI controller")?;
         credential::follow(found, meta.clone(), "csi");
         plugin = plugin.with_controller(meta);
     }
@@ -103,9 +105,9 @@ fn listen(path: &Path) -> Result<UnixListener, Failure> {
         let what = format!("can't listen on {}: {error}", path.display());
         match error.kind() {
             ErrorKind::AddrInUse => {
-                Failure::new(FailureKind::Occupied, what).hint("Stop what uses it, or name another path.")
+                Failure::new(FailureKind::Occupied, what).hint("Stop the process that is using the socket, or choose another path.")
             }
-            _ => Failure::failed(what).hint("Name a short path in a directory that this user may write."),
+            _ => Failure::failed(what).hint("Choose a short path in a directory that this user can write to."),
         }
     })
 }

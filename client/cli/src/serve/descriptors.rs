@@ -8,9 +8,9 @@ pub(super) fn raise_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     let given = limit.current;
     limit.current = limit.maximum;
-    let count = |limit: Option<u64>| limit.map_or("any number of".to_string(), |limit| limit.to_string());
+    let count = |limit: Option<u64>| limit.map_or("unlimited".to_string(), |limit| limit.to_string());
     match setrlimit(Resource::Nofile, limit) {
-        Ok(()) => tracing::info!("{} files and connections may be open", count(limit.maximum)),
-        Err(error) => tracing::warn!(%error, "only {} files and connections may be open", count(given)),
+        Ok(()) => tracing::info!("open file limit (RLIMIT_NOFILE): {}", count(limit.maximum)),
+        Err(error) => tracing::warn!(%error, "can't raise the open file limit (RLIMIT_NOFILE), it remains {}", count(given)),
     }
 }

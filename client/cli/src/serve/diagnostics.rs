@@ -62,7 +62,7 @@ impl Diagnostics {
             let end = longest.as_bytes()[..longest.len() / 2]
                 .iter()
                 .rposition(|byte| *byte == b'\n');
-            longest.replace_range(end.unwrap_or(0).., "\n# The rest did not fit.\n");
+            longest.replace_range(end.unwrap_or(0).., "\n# Truncated: size limit reached.\n");
         }
     }
 

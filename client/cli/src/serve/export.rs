@@ -64,7 +64,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
         .then(|| rustix::process::configure_io_flusher_behavior(true));
     super::run("export", &settings, |shutdown| async move {
         if let Some(Err(error)) = flusher {
-            tracing::warn!(%error, "block devices can hang when memory is short: give the export CAP_SYS_RESOURCE");
+            tracing::warn!(%error, "block devices can hang under memory pressure: grant the export process CAP_SYS_RESOURCE");
         }
         reloader.spawn();
         super::check_level(&meta).await?;
@@ -96,7 +96,7 @@ async fn serve(
     for place in server.addresses() {
         tracing::info!("serving NBD on {place}");
         if plain_tcp && matches!(place, ListenAddress::Tcp(_)) {
-            tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
+            tracing::warn!("plain_tcp is set: anyone who can connect to {place} can read and write the volumes");
         }
     }
     let mut written = None;
@@ -114,27 +114,27 @@ async fn serve(
     let life = async {
         let taken = server.take_over(succeed).await;
         match &taken {
-            Ok(()) if takes_over => tracing::info!("this process has taken the export over"),
+            Ok(()) if takes_over => tracing::info!("took over from the previous export process"),
             Ok(()) => {}
-            Err(error) => tracing::warn!("the guests of the old process must connect again: {error}"),
+            Err(error) => tracing::warn!("takeover failed, clients of the previous export process must reconnect: {error}"),
         }
         replace::report_outcome(taken.is_ok());
         tokio::select! {
             never = report(meta, &server) => match never {},
-            () = server.hand_over() => tracing::info!("a new process has taken the export over"),
+            () = server.hand_over() => tracing::info!("handed over to a new export process"),
         }
     };
-    let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
+    let died = |error| Failure::failed(format!("the export server stopped unexpectedly: {error}"));
     tokio::select! {
         ended = server.wait_stopped() => {
             let ended = ended.map_err(died)?;
-            return Err(Failure::failed(format!("the export has ended by itself: {ended:?}")));
+            return Err(Failure::failed(format!("the export server stopped unexpectedly: {ended:?}")));
         }
         () = life => (),
         () = shutdown_requested(shutdown) => (),
     }
     let ended = server.shut_down().await.map_err(died)?;
-    tracing::info!("stopped: {ended:?}");
+    tracing::info!("export server stopped: {ended:?}");
     Ok(())
 }
 
@@ -162,7 +162,7 @@ async fn report(meta: MetaClient, server: &ExportServer) -> Infallible {
                 request.first = false;
                 name.send_replace(format!("export/{}", response.name));
             }
-            Err(error) if !has_failed => tracing::warn!("can't report to the metadata servers: {}", error.message),
+            Err(error) if !has_failed => tracing::warn!("can't send the export's status report to the metadata servers: {}", error.message),
             Err(_) => {}
         }
         has_failed = response.is_err();
@@ -226,14 +226,14 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     let access = access(args, &section)?;
     if section.nbd_connections == Some(0) {
         return Err(
-            Failure::usage("`nbd_connections` under [export] is 0").hint("Write a larger number, or leave it out.")
+            Failure::usage("`nbd_connections` under [export] must not be 0").hint("Set it to 1 or more, or remove the setting.")
         );
     }
     let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
-    let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is no path: {error}")))?;
+    let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is not a valid path: {error}")))?;
     let block_devices = args.block_devices || args.block_service || section.block_devices;
     if block_devices && dir.is_none() {
-        return Err(Failure::usage("block devices need a directory").hint("Say --dir DIR."));
+        return Err(Failure::usage("serving block devices requires a runtime directory for the export").hint("Pass --dir DIR."));
     }
     let unix = args.nbd_unix.clone().or(section.nbd_unix);
     let unix = unix
@@ -241,14 +241,14 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         .map(ListenAddress::Unix);
     let takes_over = args.take_over || args.replace.is_some();
     if args.take_over && unix.is_none() {
-        return Err(Failure::usage("a take-over needs a Unix socket").hint("Start both exports with --dir DIR."));
+        return Err(Failure::usage("taking over from a running export process requires a Unix socket").hint("Start both export processes with --dir DIR."));
     }
     let tcp = args.nbd_tcp.or(section.nbd_tcp).map(ListenAddress::Tcp);
     let listen: Vec<ListenAddress> = unix.into_iter().chain(tcp).collect();
     if listen.is_empty() {
-        return Err(Failure::usage("where to serve is not given").hint(
-            "Say --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or write `dir`, `nbd_unix` or `nbd_tcp` under [export] \
-             in the file of --config.",
+        return Err(Failure::usage("no socket or address is configured for the export to listen on").hint(
+            "Pass --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or set `dir`, `nbd_unix` or `nbd_tcp` under [export] \
+             in the --config file.",
         ));
     }
     let volumes = if args.volumes.is_empty() {

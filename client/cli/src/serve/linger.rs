@@ -13,16 +13,16 @@ use crate::commands::block_on;
 use crate::limits::{LINGER_LEADERLESS, LINGER_PAUSE, LINGER_PAUSE_FACTOR};
 use crate::{context, output};
 
-/// Wait until guests can do without this host's node and metadata server.
+/// Wait until this host's storage node and metadata server can stop without interrupting guest I/O.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-cairn-linger.service runs this at a shutdown. Stop node and metadata server right after it: other hosts count on that.
-It ends with code 6 if the time runs out.
+cairn-linger.service runs this command at shutdown. Stop the storage node and the metadata server immediately
+afterwards, because other hosts assume that you do. Exits with code 6 on timeout.
 
 Example:
   cairn serve linger --timeout 5m")]
 pub(crate) struct Linger {
-    /// How long to wait at the most
+    /// Maximum time to wait
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: Span,
 }
@@ -44,15 +44,15 @@ pub(crate) fn run(global: &Global, args: &Linger) -> Result<(), Failure> {
     };
     let waited = block_on(async { tokio::time::timeout(args.timeout.0, wait(&meta, request)).await });
     let Ok(response) = waited else {
-        let what = format!("guests may still need this host after {}", args.timeout);
-        return Err(Failure::new(FailureKind::Refused, what).hint("If it stops, their I/O waits until it is back."));
+        let what = format!("timed out after {}: running guests may still depend on this host", args.timeout);
+        return Err(Failure::new(FailureKind::Refused, what).hint("If this host shuts down, their I/O blocks until it is back online."));
     };
-    let message = match response.map_err(|error| Failure::of_meta("ask who needs this host", &meta.endpoints(), &error))
+    let message = match response.map_err(|error| Failure::of_meta("check which guests depend on this host", &meta.endpoints(), &error))
     {
-        Ok(()) => "no guest needs this host",
+        Ok(()) => "no running guest depends on this host",
         // A majority of the metadata servers stays up until the last guest has stopped, so having no leader means that
         // no guest is left.
-        Err(failure) if failure.kind == FailureKind::Unreachable => "no leader answers: the cluster has stopped",
+        Err(failure) if failure.kind == FailureKind::Unreachable => "no metadata leader is responding: assuming that the cluster has shut down",
         Err(failure) => return Err(failure),
     };
     output::show(global.json, &serde_json::json!({ "message": message }), || {

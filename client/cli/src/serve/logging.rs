@@ -25,15 +25,16 @@ static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
 /// Parses a log filter such as `info,cairn_meta=debug`.
 pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
     filter.parse().map_err(|error| {
-        Failure::usage(format!("`{filter}` is no filter for logs: {error}"))
-            .hint("Write a level (off, error, warn, info, debug, trace), or targets as `info,cairn_meta=debug`.")
+        Failure::usage(format!("`{filter}` is not a valid log filter: {error}"))
+            .hint("Use a level (off, error, warn, info, debug, trace), or per-target levels such as \
+                 `info,cairn_meta=debug`.")
     })
 }
 
 /// Replaces the log filter that [`init`] installed.
 pub(super) fn set_filter(filter: Targets) {
     if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter)) {
-        tracing::error!("can't change the filter for logs: {error}");
+        tracing::error!("can't change the log filter: {error}");
     }
 }
 
@@ -53,7 +54,7 @@ fn open(path: &Path) -> Result<File, Failure> {
         .open(path)
         .map_err(|error| {
             Failure::failed(format!("can't write logs to {}: {error}", path.display()))
-                .hint("Does its directory exist, and may this user write there? It must be no link.")
+                .hint("Check that the directory exists and is writable by this user, and that the file is not a link.")
         })
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
     installed.map_err(|error| Failure::failed(format!("can't start logging: {error}")))?;
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tracing::error!("a bug: {panic}");
+        tracing::error!("internal error (a bug in Cairn): {panic}");
         print(panic);
     }));
     Ok(())

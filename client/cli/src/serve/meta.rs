@@ -82,14 +82,14 @@ fn meta_config(
     let listen = args.listen.or(section.listen);
     let dir = required(
         args.dir.clone().or(section.dir),
-        "the directory",
+        "the data directory",
         "--dir DIR",
         "dir = \"DIR\"",
     )?;
     Ok(MetaConfig {
         id: args.id.or(section.id),
         dir: dir.clone(),
-        listen: required(listen, "where to listen", "--listen ADDR", "listen = \"ADDR\"")?,
+        listen: required(listen, "the listen address", "--listen ADDR", "listen = \"ADDR\"")?,
         advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
         join: (args.join || section.join).then(|| credential.meta.clone()),
         credential,

@@ -114,12 +114,12 @@ where
         tracing::info!(
             version = crate::VERSION,
             process = std::process::id(),
-            "cairn {name} starts"
+            "cairn {name} starting"
         );
         let bug = planted::chosen();
         if bug != Planted::Nothing {
             tracing::warn!(
-                "THIS PROCESS HAS THE PLANTED BUG {bug}: it is there to be found by a test, and what is stored will be lost"
+                "THIS PROCESS RUNS WITH THE INJECTED BUG {bug}: it is for testing only, and stored data will be lost"
             );
         }
         let (sender, shutdown) = watch::channel(false);
@@ -133,18 +133,18 @@ where
         tokio::select! {
             result = &mut part => result,
             signal = signals.next_but_hangup() => {
-                Err(Failure::failed(format!("{name} was ended at once by a second {signal}")))
+                Err(Failure::failed(format!("{name} was terminated immediately by a second {signal}")))
             }
             () = tokio::time::sleep(SHUTDOWN_BOUND) => Err(Failure::failed(format!(
-                "{name} has not stopped within {} s and was ended", SHUTDOWN_BOUND.as_secs()
+                "{name} did not shut down within {} s and was terminated", SHUTDOWN_BOUND.as_secs()
             ))),
         }
     });
     // Do not wait for tasks that are still blocked, so that they cannot delay the exit.
     runtime.shutdown_background();
     match &result {
-        Ok(()) => tracing::info!("cairn {name} has ended"),
-        Err(failure) => tracing::error!("cairn {name} has failed: {}", failure.message),
+        Ok(()) => tracing::info!("cairn {name} stopped"),
+        Err(failure) => tracing::error!("cairn {name} failed: {}", failure.message),
     }
     result
 }
@@ -153,8 +153,8 @@ where
 /// `key` that set it.
 pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -> Result<T, Failure> {
     value.ok_or_else(|| {
-        Failure::usage(format!("{what} is not given"))
-            .hint(format!("Say {flag}, or write `{key}` in the file of --config."))
+        Failure::usage(format!("{what} is not specified"))
+            .hint(format!("Pass {flag}, or set `{key}` in the --config file."))
     })
 }
 

@@ -86,7 +86,7 @@ async fn serve(
     let outcome = node.run(super::shutdown_requested(shutdown)).await;
     configured.abort();
     if outcome.is_ok() && repair_worker.await.is_err() {
-        tracing::warn!("the repair worker has ended unexpectedly");
+        tracing::warn!("the repair worker stopped unexpectedly");
     }
     outcome.map_err(|error| failure(&error))
 }
@@ -132,16 +132,16 @@ fn node_config(
         args.devices.iter().cloned().map(DeviceSection::from).collect()
     };
     if devices.is_empty() {
-        return Err(Failure::usage("no device is given")
-            .hint("Say --device PATH, or write `devices = [\"PATH\"]` under [node] in the file of --config."));
+        return Err(Failure::usage("no storage device is specified")
+            .hint("Pass --device PATH, or set `devices = [\"PATH\"]` under [node] in the --config file."));
     }
     for (path, write_cache) in &args.write_caches {
         let Some(device) = devices.iter_mut().find(|device| device.path == *path) else {
             let failure = Failure::usage(format!(
-                "--write-cache names {}, which is none of the devices",
+                "--write-cache refers to {}, which is not one of this node's devices",
                 path.display()
             ));
-            return Err(failure.hint("Write the path as --device or the configuration file has it."));
+            return Err(failure.hint("Use exactly the same path as in --device or in the configuration file."));
         };
         device.write_cache = Some(*write_cache);
     }
@@ -152,7 +152,7 @@ fn node_config(
     };
     let listen = required(
         args.listen.or(section.listen),
-        "where to listen",
+        "the listen address",
         "--listen ADDR",
         "listen = \"ADDR\"",
     )?;
@@ -187,8 +187,8 @@ fn node_config(
 fn rate(key: &str, configured: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
     match configured {
         Some(ByteSize(rate)) if rate > 0 && rate < RATE_MIN.0 => Err(Failure::usage(format!(
-            "`{key}` under [node] is {rate} bytes a second, at which it would never get anywhere: write at least \
-             {RATE_MIN}, or 0 for none"
+            "`{key}` under [node] is too low ({rate} bytes per second): set it to at least {RATE_MIN}, or to 0 to \
+             disable it"
         ))),
         Some(ByteSize(rate)) => Ok(rate),
         None => Ok(usual),
@@ -198,7 +198,8 @@ fn rate(key: &str, configured: Option<ByteSize>, usual: u64) -> Result<u64, Fail
 fn interval(span: Option<Span>) -> Result<Option<Duration>, Failure> {
     match span {
         Some(span) if span.0 > SCRUB_INTERVAL_MAX => Err(Failure::usage(format!(
-            "`scrub_interval` under [node] is {span}: write at most {}, or `scrub_rate = \"0\"` for no scrubs",
+            "`scrub_interval` under [node] is too long ({span}): set it to at most {}, or set `scrub_rate = \"0\"` \
+             to disable scrubbing",
             Span(SCRUB_INTERVAL_MAX)
         ))),
         span => Ok(span.map(|span| span.0)),

@@ -19,7 +19,7 @@ pub(crate) fn die_with_parent() -> Result<(), Failure> {
         return Ok(());
     }
     let what = |error: rustix::io::Errno| {
-        Failure::failed(format!("can't follow the parent process: {}", io::Error::from(error)))
+        Failure::failed(format!("can't monitor the parent process: {}", io::Error::from(error)))
     };
     let stdin = io::stdin();
     if FileType::from_raw_mode(fstat(&stdin).map_err(what)?.st_mode) != FileType::Fifo {
@@ -30,7 +30,7 @@ pub(crate) fn die_with_parent() -> Result<(), Failure> {
     let mut ends = [PollFd::new(&stdin, PollFlags::IN)];
     poll(&mut ends, Some(&Timespec::default())).map_err(what)?;
     if ends[0].revents().contains(PollFlags::HUP) {
-        return Err(Failure::failed("the `cairn dev` that started this process has died"));
+        return Err(Failure::failed("the `cairn dev` process that started this process has exited"));
     }
     Ok(())
 }

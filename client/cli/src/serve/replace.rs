@@ -54,7 +54,7 @@ pub(super) fn report_outcome(is_complete: bool) {
 /// Runs this command line again as a long-lived background export, and waits until that has taken over from process
 /// `old`. Does nothing if `old` already runs the current binary.
 pub(super) fn run(old: u32) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::failed(format!("can't replace process {old}: {error}"));
+    let failed = |error: io::Error| Failure::failed(format!("can't replace export process {old}: {error}"));
     if program_note(old).is_some_and(|(file, text)| fs::read_to_string(file).is_ok_and(|it| it == text)) {
         return Ok(());
     }
@@ -77,9 +77,9 @@ pub(super) fn run(old: u32) -> Result<(), Failure> {
     });
     let what = match receiver.recv_timeout(REPLACE_BOUND) {
         Ok(Some(true)) => return Ok(()),
-        Ok(Some(false)) => format!("process {old} has ended before it had handed all volumes over"),
-        Ok(None) => format!("the new export has ended, and has not replaced process {old}"),
-        Err(_) => format!("process {old} still has some volumes; the take-over goes on"),
+        Ok(Some(false)) => format!("the old export process {old} exited before handing over all volumes"),
+        Ok(None) => format!("the new export process exited without replacing process {old}"),
+        Err(_) => format!("the old export process {old} still serves some volumes; the takeover is still in progress"),
     };
-    Err(Failure::failed(what).hint("The export's log says why."))
+    Err(Failure::failed(what).hint("See the export's log for the cause."))
 }

@@ -64,7 +64,7 @@ impl Report {
                 .lines()
                 .chain(check.advice.iter().flat_map(|advice| advice.lines()));
             table.row([
-                if check.ok { "ok" } else { "WRONG" },
+                if check.ok { "ok" } else { "FAIL" },
                 check.name,
                 lines.next().unwrap_or_default(),
             ]);
@@ -108,7 +108,7 @@ pub(super) async fn all(plan: &mut Plan, skip: &[String], should_run: bool) -> R
         if paths.len() > DEVICES_MAX {
             report.add(
                 "device",
-                failed_check(format!("a node has at most {DEVICES_MAX} devices"), "Name fewer."),
+                failed_check(format!("a node supports at most {DEVICES_MAX} devices"), "Specify fewer devices."),
             );
         }
         let indexes = node.memory.unwrap_or_else(|| memory::default_budget(paths.len()));
@@ -146,8 +146,8 @@ fn io_engine(setting: IoEngineSetting) -> Finding {
     let choice = setting.probe().map_err(|error| Failure::failed(error.to_string()))?;
     Ok(match (choice.engine, choice.fallback) {
         (IoEngine::IoUring, _) => "io_uring is available".to_string(),
-        (IoEngine::Threads, None) => "threads, as configured".to_string(),
-        (IoEngine::Threads, Some(reason)) => format!("threads, which is slower, because {reason}"),
+        (IoEngine::Threads, None) => "using the thread pool, as configured".to_string(),
+        (IoEngine::Threads, Some(reason)) => format!("using the thread pool, which is slower than io_uring, because {reason}"),
     })
 }
 
@@ -155,12 +155,12 @@ fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
     let unit = service.unit();
     if !sd_notify::booted().unwrap_or(false) {
         return failed_check(
-            "systemd does not run here",
-            "Say --prefix DIR, and start the servers yourself.",
+            "systemd is not running on this host",
+            "Pass --prefix DIR, and start the servers manually.",
         );
     }
     if systemctl(&["cat"], service).is_err() {
-        return failed_check(format!("{unit}.service is not installed"), "Install Cairn's package.");
+        return failed_check(format!("{unit}.service is not installed"), "Install the Cairn package.");
     }
     if let Err(what) = user_id(&unit).and(group_id(&unit)).and(group_id("cairn")) {
         return failed_check(what, "Run `systemd-sysusers`.");
@@ -170,14 +170,14 @@ fn unit(plan: &Plan, service: Service, should_run: bool) -> Finding {
         plan.host.is_in_state("active", service),
         plan.host.is_in_state("enabled", service),
     ) {
-        (_, true, true) => Ok(format!("{unit} runs")),
+        (_, true, true) => Ok(format!("{unit} is running")),
         (false, ..) => Ok(format!("{unit} is installed")),
         (_, false, _) => failed_check(
-            format!("{unit} does not run"),
-            format!("{} `systemctl start {unit}` starts it.", service.see_log()),
+            format!("{unit} is not running"),
+            format!("{} Start it with `systemctl start {unit}`.", service.see_log()),
         ),
         (_, _, false) => failed_check(
-            format!("{unit} does not start at boot"),
+            format!("{unit} is not enabled to start at boot"),
             format!("Run `systemctl enable {unit}`."),
         ),
     }
@@ -198,7 +198,7 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
     let can_be_made = !should_run && (plan.creates_cluster || plan.credentials.contains_key(&Service::Meta));
     if !plan.credentials.contains_key(&service) && !can_be_made {
         let cure = format!(
-            "Put it back, or give `cairn setup join` a credential with role {}.",
+            "Restore the file, or run `cairn setup join` with a credential that has role {}.",
             service.role()
         );
         return failed_check(format!("{} is missing", path.display()), cure);
@@ -214,15 +214,15 @@ fn files(plan: &Plan, service: Service, should_run: bool) -> Finding {
         if plan.host.has_systemd && fs::metadata(&path).map_or(should_run, is_closed) {
             let path = quote_path(path);
             return failed_check(
-                format!("{unit} can't use {path}"),
+                format!("{unit} can't use {path}: the file is missing, or has the wrong owner or permissions"),
                 format!("Run `chown root:{group} {path}; chmod 640 {path}`."),
             );
         }
     }
     let has_key = plan.host.staged_credential(service).exists() || plan.host.credential(service).exists();
     if service == Service::Meta && plan.has_metadata() && !has_key && plan.before.meta.is_none() {
-        let what = format!("{} has the metadata of an earlier server", plan.meta_dir().display());
-        return failed_check(what, "Put its files back into /etc/cairn, or move the directory away.");
+        let what = format!("{} contains data from a previous metadata server", plan.meta_dir().display());
+        return failed_check(what, "Restore that server's files to /etc/cairn, or move the directory elsewhere.");
     }
     Ok(String::new())
 }
@@ -245,7 +245,7 @@ async fn store(plan: &Plan, name: &str) -> Finding {
         {
             let path = quote_path(path);
             return failed_check(
-                format!("cairn-mover can't use {path}"),
+                format!("cairn-mover has no permission to read {path}"),
                 format!("Run `chown root:cairn-mover {path}; chmod 640 {path}`."),
             );
         }
@@ -253,10 +253,10 @@ async fn store(plan: &Plan, name: &str) -> Finding {
     let remote = cairn_stores::Remote::new(settings);
     let keys = config.keks();
     match tokio::time::timeout(STORE_CHECK_BOUND, remote.open(&keys, Default::default())).await {
-        Ok(opened) => Ok(format!("`{name}` opens, and has the id {}", opened?.id())),
+        Ok(opened) => Ok(format!("backup store `{name}` is accessible (id {})", opened?.id())),
         Err(_) => failed_check(
-            format!("`{name}` does not answer"),
-            "Check its `url` and `endpoint`, and the firewall.",
+            format!("backup store `{name}` is not responding"),
+            "Check the store's `url` and `endpoint` settings, and the firewall.",
         ),
     }
 }
@@ -273,10 +273,10 @@ fn device(plan: &Plan, path: &Path) -> Finding {
         Ok(ExistingContent::Nothing) => "is empty",
         Ok(ExistingContent::Device(found)) if is_own(found.cluster) => "belongs to this cluster",
         Ok(ExistingContent::Device(found)) => {
-            return failed_check(format!("{name} belongs to cluster {}", found.cluster), erase);
+            return failed_check(format!("{name} belongs to another cluster ({})", found.cluster), erase);
         }
         Ok(ExistingContent::Other { description }) => {
-            return failed_check(format!("{name} is not empty: it holds {description}"), erase);
+            return failed_check(format!("{name} is not empty: it contains {description}"), erase);
         }
         Err(NodeError::Device {
             error: DeviceError::InUse,
@@ -291,9 +291,9 @@ fn device(plan: &Plan, path: &Path) -> Finding {
             return match is_listed {
                 true => failed_check(
                     what,
-                    format!("If the disk is gone, take it out of {}.", plan.host.config().display()),
+                    format!("If the disk was removed, delete its entry from {}.", plan.host.config().display()),
                 ),
-                false => failed_check(what, "`lsblk` lists the disks, and what uses them."),
+                false => failed_check(what, "Run `lsblk` to list the disks and see what is using them."),
             };
         }
     };
@@ -301,14 +301,14 @@ fn device(plan: &Plan, path: &Path) -> Finding {
         let dir = plan.host.state().join("node");
         if found.is_file() && !path.starts_with(&dir) {
             return failed_check(
-                format!("{name} is a file, and cairn-node can't write there"),
-                format!("Put it below {}.", dir.display()),
+                format!("{name} is a regular file in a directory that cairn-node can't write to"),
+                format!("Move the file into {}.", dir.display()),
             );
         }
         if !has_permission(Service::Node, "disk", 0o6, &found) {
             return failed_check(
-                format!("cairn-node may not write {name}"),
-                "Give it the group disk and the mode 0660.",
+                format!("cairn-node has no write permission for {name}"),
+                "Set the device's group to `disk` and its mode to 0660.",
             );
         }
     }
@@ -329,14 +329,14 @@ fn enough_memory(sizes: &[u64], indexes: ByteSize, host: Option<ByteSize>) -> Fi
     let least = |size: &u64| (((size >> 30) * INDEX_MIN_PER_TIB.0) >> 10).max(memory::DEVICE_MEMORY_MIN.0);
     let least = ByteSize(sizes.iter().map(least).sum());
     let all = ByteSize(indexes.0 + NODE_MEMORY_BESIDE.0.0 + NODE_MEMORY_BESIDE.1.0 * sizes.len() as u64);
-    let cure = "Add RAM, or name fewer devices. Or say --skip memory, and set `memory` under [node].";
+    let cure = "Add RAM, or specify fewer devices. Alternatively, pass --skip memory and set `memory` under [node].";
     match host {
         _ if indexes.0 < least.0 => failed_check(
-            format!("the devices need {least} for their indexes, and get {indexes}"),
+            format!("the devices need {least} of memory for their indexes, but the memory budget is only {indexes}"),
             cure,
         ),
-        Some(host) if host.0 < all.0 => failed_check(format!("the node needs {all}, and this host has {host}"), cure),
-        _ => Ok(format!("the node takes up to {all}")),
+        Some(host) if host.0 < all.0 => failed_check(format!("the storage node needs {all} of memory, but this host has {host}"), cure),
+        _ => Ok(format!("the storage node will use up to {all} of memory")),
     }
 }
 
@@ -344,12 +344,12 @@ fn space(dir: &Path) -> Finding {
     let found = dir
         .ancestors()
         .find_map(|dir| Some((dir.display(), rustix::fs::statvfs(dir).ok()?)));
-    let (dir, found) = found.ok_or_else(|| Failure::failed(format!("can't look at {}", dir.display())))?;
+    let (dir, found) = found.ok_or_else(|| Failure::failed(format!("can't determine the free space in {}", dir.display())))?;
     let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
     match free.0 < STATE_FREE_MIN.0 {
         true => failed_check(
             format!("{dir} has only {free} free"),
-            format!("Make room for {STATE_FREE_MIN}."),
+            format!("Free up disk space: at least {STATE_FREE_MIN} is required."),
         ),
         false => Ok(format!("{dir} has {free} free")),
     }
@@ -362,20 +362,20 @@ fn listen(plan: &Plan, Port { service, address, .. }: &Port, keep: Option<&mut V
             // Do not hold the port of an already configured server: it may be starting right now, and this command may
             // need to query it.
             keep.extend((!has(&plan.before, *service)).then_some(listener));
-            Ok(format!("{address} is free"))
+            Ok(format!("{address} is available"))
         }
         (Ok(_), None) => failed_check(
-            format!("cairn-{service} does not listen on {address}"),
-            "Start or restart it.",
+            format!("cairn-{service} is not listening on {address}"),
+            "Start or restart the service.",
         ),
         (Err(error), _) if error.kind() != ErrorKind::AddrInUse => failed_check(
             format!("can't listen on {address}: {error}"),
-            "`ip address` lists the addresses of this host.",
+            "Run `ip address` to list the addresses of this host.",
         ),
-        _ if is_own() => Ok(format!("cairn-{service} listens on {address}")),
+        _ if is_own() => Ok(format!("cairn-{service} is listening on {address}")),
         _ => failed_check(
-            format!("{address} is taken"),
-            format!("End what uses it: `ss -ltnp sport = {}` names that.", address.port()),
+            format!("{address} is already in use"),
+            format!("Find the process with `ss -ltnp sport = {}`, and stop it.", address.port()),
         ),
     }
 }

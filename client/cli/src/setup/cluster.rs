@@ -16,9 +16,10 @@ use crate::commands::since;
 use crate::limits::{CLOCK_OFF_MS_MAX, CLUSTER_POLL_INTERVAL, META_DEADLINE, SETUP_BOUND};
 
 pub(super) fn failed(meta: &MetaClient) -> impl Fn(ClientError) -> Failure {
-    |error| match Failure::of_meta("ask the cluster", &meta.endpoints(), &error) {
+    |error| match Failure::of_meta("query the cluster", &meta.endpoints(), &error) {
         failure if failure.kind == FailureKind::Unreachable => failure
-            .hint("Check that a majority of the metadata servers run, and that their firewalls let this host in."),
+            .hint("Check that a majority of the metadata servers are running, and that their firewalls allow \
+                 connections from this host."),
         failure => failure,
     }
 }
@@ -71,21 +72,22 @@ pub(super) async fn check(plan: &mut Plan, report: &mut Report, should_run: bool
         .filter(|owner| *owner != plan.principal(Service::Node))
     {
         let what = format!(
-            "the cluster has a node `{}` already, with the credential `{owner}`",
+            "the cluster already has a node named `{}`, registered with the credential `{owner}`",
             plan.name
         );
-        report.add("name", failed_check(what, "Say another --name."));
+        report.add("name", failed_check(what, "Choose another name with --name."));
     }
     if should_run {
         report.add("cluster", presence(&meta, plan).await);
     } else if is_new_member {
         if let Some(Member { id, address, .. }) = member(&meta, plan).await? {
-            let what = format!("the cluster has metadata server {id} at {address}, but its directory is empty");
+            let what = format!("metadata server {id} at {address} is already a cluster member, but its data directory \
+                 on this host is empty");
             report.add(
                 "cluster",
                 failed_check(
                     what,
-                    format!("Mount its disk, or run `cairn meta remove {id}` on another host."),
+                    format!("Mount the disk with that data directory, or run `cairn meta remove {id}` on another host."),
                 ),
             );
         }
@@ -104,7 +106,7 @@ fn clock(before_ms: u64, theirs_ms: u64, after_ms: u64) -> Finding {
         None => (theirs_ms.saturating_sub(after_ms), "behind"),
     };
     if off_ms <= CLOCK_OFF_MS_MAX {
-        return Ok("agrees with the cluster's".to_string());
+        return Ok("this host's clock is in sync with the cluster".to_string());
     }
     let what = format!(
         "this host's clock is {:.1} s {way} the cluster's",
@@ -119,21 +121,22 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if all.iter().any(|other| other.name == name) && !plan.host.staged_key(service).exists() {
             let cure = format!(
-                "If it was this host's, name the file of `cairn access rotate {name}` too. Else choose another name."
+                "If that credential was this host's, run `cairn access rotate {name}` and pass the resulting file \
+                 too. Otherwise choose another name."
             );
-            return failed_check(format!("the cluster has a credential `{name}` already"), cure);
+            return failed_check(format!("a credential named `{name}` already exists in the cluster"), cure);
         }
-        return Ok(format!("`{name}` is free for cairn-{service}"));
+        return Ok(format!("the credential name `{name}` is available for cairn-{service}"));
     };
     let cure = format!(
-        "Delete {} if it is there, and give `cairn setup join` a new credential.",
+        "Delete {} if it exists, and run `cairn setup join` with a new credential.",
         plan.host.credential(service).display()
     );
     if service == Service::Meta {
         // Check the list of principals, because the cluster key still authenticates even if its credential is revoked.
         let all = meta.all_principals().await.map_err(failed(meta))?.principals;
         if !all.iter().any(|other| other.name == name) {
-            return failed_check(format!("`{name}` is revoked"), cure);
+            return failed_check(format!("credential `{name}` has been revoked"), cure);
         }
     } else if let Err(error) = MetaClient::of(&plan.addressed(own))
         .with_deadline(META_DEADLINE)
@@ -146,7 +149,7 @@ async fn credential(meta: &MetaClient, plan: &Plan, service: Service) -> Finding
             Err(failed(meta)(error))
         };
     }
-    Ok(format!("`{name}` is valid for cairn-{service}"))
+    Ok(format!("credential `{name}` is valid for cairn-{service}"))
 }
 
 async fn route(meta: &MetaClient, address: &str) -> Finding {
@@ -161,10 +164,11 @@ async fn route(meta: &MetaClient, address: &str) -> Finding {
         ..Default::default()
     };
     match meta.check_host(request).await.map_err(failed(meta))?.unreachable {
-        None => Ok(format!("the leader reaches {address}")),
+        None => Ok(format!("the metadata leader can reach {address}")),
         Some(why) => failed_check(
-            format!("the leader can't reach {address}: {why}"),
-            "Check that the service runs, that the firewall allows this port, and that other hosts have a route to it.",
+            format!("the metadata leader can't reach {address}: {why}"),
+            "Check that the service is running, that the firewall allows this port, and that other hosts have a \
+             route to this address.",
         ),
     }
 }
@@ -180,16 +184,16 @@ async fn presence(meta: &MetaClient, plan: &Plan) -> Finding {
     let all = plan.devices(&plan.config).len();
     if plan.config.meta.is_some() && member(meta, plan).await?.is_none_or(|own| own.state() != State::Up) {
         return failed_check(
-            "the cluster does not hear this host's metadata server",
+            "this host's metadata server is not online in the cluster",
             Service::Meta.see_log(),
         );
     }
     match up < all {
         true => failed_check(
-            format!("the cluster hears {up} of this host's {all} devices"),
+            format!("{up} of {all} devices on this host are online"),
             Service::Node.see_log(),
         ),
-        false => Ok("hears this host".to_string()),
+        false => Ok("this host is online in the cluster".to_string()),
     }
 }
 

@@ -35,7 +35,7 @@ impl Service {
 
     /// Returns a hint that tells the user how to view the service's log.
     pub(super) fn see_log(self) -> String {
-        format!("`journalctl -e -u cairn-{self}` says why.")
+        format!("See `journalctl -e -u cairn-{self}` for the cause.")
     }
 }
 
@@ -53,11 +53,11 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn new(global: &Global, prefix: Option<&Path>) -> Result<Host, Failure> {
         if global.config.is_some() || global.credential.is_some() {
-            return Err(Failure::usage("this command uses the files in /etc/cairn")
-                .hint("Leave --config and --credential out."));
+            return Err(Failure::usage("this command always uses the configuration and credentials in /etc/cairn")
+                .hint("Omit --config and --credential."));
         }
         if prefix.is_none() && !rustix::process::geteuid().is_root() {
-            return Err(Failure::new(FailureKind::Denied, "this command needs root").hint("Run it with sudo."));
+            return Err(Failure::new(FailureKind::Denied, "this command must be run as root").hint("Run it with sudo."));
         }
         let root = prefix.unwrap_or(Path::new("/"));
         let missing = |error| Failure::usage(format!("can't use {}: {error}", root.display()));
@@ -75,9 +75,9 @@ impl Host {
         match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
             Err(rustix::io::Errno::WOULDBLOCK) => Err(Failure::new(
                 FailureKind::Occupied,
-                "another `cairn setup` runs on this host",
+                "another `cairn setup` is already running on this host",
             )
-            .hint("Wait for its end.")),
+            .hint("Wait for it to finish.")),
             _ => Ok(dir),
         }
     }
@@ -141,7 +141,7 @@ pub(super) fn systemctl(args: &[&str], service: Service) -> Result<String, Failu
         Err(error) => error.to_string(),
     };
     Err(Failure::failed(format!(
-        "`systemctl {} cairn-{service}` has failed: {said}",
+        "`systemctl {} cairn-{service}` failed: {said}",
         args.join(" ")
     ))
     .hint(service.see_log()))

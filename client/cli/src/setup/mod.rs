@@ -29,10 +29,10 @@ use crate::output;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum SetupCommand {
-    /// Create a cluster, with this host as its first
+    /// Create a new cluster, with this host as its first member
     #[command(after_help = "Example:\n  cairn setup new --device /dev/nvme1n1")]
     New {
-        /// What this host does: meta (always), node, hypervisor, mover
+        /// Roles of this host: meta (required), node, hypervisor, mover
         #[arg(
             long = "role",
             value_name = "ROLE",
@@ -43,15 +43,16 @@ pub(crate) enum SetupCommand {
         #[command(flatten)]
         options: Options,
     },
-    /// Add this host to a cluster, or add roles or devices to it
+    /// Join this host to a cluster, or add roles or devices to this host
     #[command(after_help = "\
-It starts what the roles of the credentials allow. Credentials that are installed already stay.
+The command starts the services that the roles of the credentials permit. Credentials that are already
+installed are kept.
 
 Examples:
   cairn setup join host2.cairn --device /dev/nvme1n1
   cairn setup join --device /dev/nvme2n1")]
     Join {
-        /// Credentials from `cairn access create`, with the roles meta, node, hypervisor or mover
+        /// Credential files from `cairn access create`, with the roles meta, node, hypervisor or mover
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
         #[command(flatten)]
@@ -61,16 +62,17 @@ Examples:
 
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// An empty disk for Cairn; may be repeated
+    /// Empty disk to use as a storage device; may be repeated
     #[arg(long = "device", value_name = "PATH")]
     devices: Vec<PathBuf>,
-    /// Where other hosts reach this one [default: its address on the route to the cluster, or on the default route]
+    /// IP address that other hosts use to reach this host [default: the source address of the route to the cluster, or
+    /// of the default route]
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// The host's name in the cluster [default: its host name]
+    /// Name of this host in the cluster [default: the hostname]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Check, and print what would be done
+    /// Run the checks and print the planned actions, without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -79,17 +81,21 @@ pub(crate) struct Options {
 
 #[derive(Args, Debug)]
 struct Scope {
-    /// Leave these checks out
+    /// Checks to skip, separated by commas
     #[arg(long, value_name = "CHECK", value_delimiter = ',', value_parser = ["clock", "memory", "route", "space"])]
     skip: Vec<String>,
-    /// Do without systemd and root: all files are below DIR, and you start the servers
+    /// Use neither systemd nor root: all files are under DIR, and you start the servers yourself
     #[arg(long, value_name = "DIR")]
     prefix: Option<PathBuf>,
 }
 
-/// Look for what is wrong with this host; exit with code 8 if anything is.
+/// Check this host for problems; exit with code 8 if any are found.
 #[derive(Args, Debug)]
-#[command(after_help = "It repeats the checks of `cairn setup`, and changes nothing.\n\nExample:\n  cairn doctor")]
+#[command(after_help = "\
+Runs the same checks as `cairn setup`, without changing anything.
+
+Example:
+  cairn doctor")]
 pub(crate) struct Doctor {
     #[command(flatten)]
     scope: Scope,
@@ -141,7 +147,7 @@ pub(crate) fn run(global: &Global, command: &SetupCommand) -> Result<(), Failure
 }
 
 fn with_rerun_hint(failure: Failure) -> Failure {
-    failure.add_hint("Run this command again when that is mended: it goes on where it has stopped.".to_string())
+    failure.add_hint("Fix the problem, then run this command again: it resumes where it stopped.".to_string())
 }
 
 fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
@@ -151,7 +157,7 @@ fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
         let users = if port.is_http {
             "metrics, for Prometheus"
         } else {
-            "for all hosts"
+            "from all cluster hosts"
         };
         text += &format!("  {}  {}, {users}\n", port.address, port.service);
     }
@@ -165,10 +171,10 @@ fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
     }
     match command {
         SetupCommand::New { .. } => format!(
-            "{text}\n{} has the cluster key: keep a copy of it outside the cluster.\n\n\
-             Add two more hosts, each like this:\n  \
-             here:   cairn access create host2 --role meta,node,hypervisor > host2.cairn\n  \
-             there:  cairn setup join host2.cairn --device DISK\n",
+            "{text}\n{} contains the cluster key: keep a copy of it outside the cluster.\n\n\
+             Add two more hosts. For each one, run:\n  \
+             on this host:     cairn access create host2 --role meta,node,hypervisor > host2.cairn\n  \
+             on the new host:  cairn setup join host2.cairn --device DISK\n",
             host.credential(Service::Meta).display()
         ),
         SetupCommand::Join { files, .. } => {
@@ -176,7 +182,8 @@ fn closing_message(plan: &Plan, command: &SetupCommand) -> String {
                 .iter()
                 .filter(|file| !file.canonicalize().is_ok_and(|it| it.starts_with(host.etc())));
             copies.fold(text, |text, file| {
-                format!("{text}\nDelete {} now, here and where you made it.\n", file.display())
+                format!("{text}\nNow delete the credential file {}, both on this host and on the host where you \
+                     created it.\n", file.display())
             })
         }
     }
@@ -197,5 +204,5 @@ pub(crate) fn doctor(global: &Global, args: &Doctor) -> Result<(), Failure> {
         }
     };
     output::show(global.json, &json!({ "checks": report.checks }), || report.text())?;
-    report.verdict(FailureKind::Unhealthy, "this host needs care")
+    report.verdict(FailureKind::Unhealthy, "this host needs attention")
 }

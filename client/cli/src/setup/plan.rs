@@ -111,7 +111,7 @@ impl Plan {
         for role in roles.iter().chain(&[Role::Meta]) {
             let service = Service::ALL.into_iter().find(|service| service.role() == *role);
             let wrong = || {
-                Failure::usage(format!("no service has role {role}"))
+                Failure::usage(format!("role {role} does not correspond to a service that a host can run"))
                     .hint("Choose from meta, node, hypervisor and mover.")
             };
             self.wanted.insert(service.ok_or_else(wrong)?);
@@ -125,11 +125,11 @@ impl Plan {
         {
             return Err(Failure::new(
                 FailureKind::Exists,
-                format!("this host belongs to cluster {} already", own.cluster),
+                format!("this host already belongs to cluster {}", own.cluster),
             )
             .hint(
-                "`cairn setup join` completes it. If its metadata is gone, check that the disk is mounted, or see \
-                 `cairn meta recover`.",
+                "Run `cairn setup join` to complete this host's setup. If its metadata is missing, check that the \
+                 disk is mounted, or see `cairn meta recover`.",
             ));
         }
         self.creates_cluster = !self.has_metadata();
@@ -143,19 +143,20 @@ impl Plan {
         // Each service gets the least privileged credential that has its role.
         given.sort_by_key(|file| roles_of(file).iter().count());
         if given.is_empty() && self.wanted.is_empty() {
-            return Err(Failure::usage("no credential is given")
-                .hint("On a host of the cluster, `cairn access create NAME --role meta,node,hypervisor` makes one."));
+            return Err(Failure::usage("no credential file is specified")
+                .hint("Create one on an existing cluster host with `cairn access create NAME --role \
+                     meta,node,hypervisor`."));
         }
         for mut file in given {
             let name = file.name.clone();
             let roles = roles_of(&file);
             if let Some(own) = self.credentials.values().find(|own| own.cluster != file.cluster) {
                 let what = format!(
-                    "`{name}` is for cluster {}, and this host belongs to {}",
+                    "credential `{name}` is for cluster {}, but this host belongs to cluster {}",
                     file.cluster, own.cluster
                 );
-                let hint = "A host serves one cluster: check the file. \
-                            The guide's \"Install on three hosts\" says how to undo `cairn setup new`.";
+                let hint = "A host can belong to only one cluster: check that this is the right credential file. To \
+                     undo `cairn setup new`, see \"Install on three hosts\" in the guide.";
                 return Err(Failure::new(FailureKind::Exists, what).hint(hint));
             }
             if !meta.is_empty() {
@@ -164,7 +165,7 @@ impl Plan {
             let services = Vec::from_iter(Service::ALL.into_iter().filter(|service| roles.has(service.role())));
             if services.is_empty() {
                 return Err(
-                    Failure::usage(format!("`{name}` has role {roles}, which runs no service"))
+                    Failure::usage(format!("credential `{name}` has role {roles}, which does not allow running any service"))
                         .hint("Create a credential with the roles meta, node, hypervisor or mover."),
                 );
             }
@@ -236,7 +237,7 @@ impl Plan {
         for path in paths {
             let Some(node) = &mut self.config.node else {
                 return Err(
-                    Failure::usage("--device needs role node").hint("Leave it out, or give this host that role.")
+                    Failure::usage("--device requires this host to have the role `node`").hint("Omit --device, or give this host the role `node`.")
                 );
             };
             let path = stable_path(path, &self.host.root.join("dev/disk/by-id"));
@@ -249,7 +250,7 @@ impl Plan {
             }
         }
         if self.config.node.as_ref().is_some_and(|node| node.devices.is_empty()) {
-            return Err(Failure::usage("role node needs a device").hint("Say --device PATH. `lsblk` lists the disks."));
+            return Err(Failure::usage("a host with the role `node` needs at least one storage device").hint("Pass --device PATH. Run `lsblk` to list the disks."));
         }
         Ok(())
     }
@@ -269,15 +270,16 @@ impl Plan {
         let of_meta = self.credentials.get(&Service::Meta).map(|own| &own.name);
         match std::iter::once(&self.name).chain(of_meta).find(|name| !is_fit(name)) {
             None => Ok(()),
-            Some(name) => Err(Failure::usage(format!("`{name}` is no name for a host")).hint(format!(
-                "--name and the credential's name have up to {HOST_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`."
+            Some(name) => Err(Failure::usage(format!("`{name}` is not a valid host name")).hint(format!(
+                "--name and the credential's name can have up to {HOST_NAME_BYTES_MAX} characters: letters, digits, \
+                 `-`, `_` and `.`."
             ))),
         }
     }
 
     fn is_fixed(&self, option: &str, value: &str) -> Failure {
-        Failure::usage(format!("this host has the {option} {value} already")).hint(format!(
-            "Leave --{option} out, or edit {}.",
+        Failure::usage(format!("this host is already configured with the {option} {value}")).hint(format!(
+            "Omit --{option}, or edit {}.",
             self.host.config().display()
         ))
     }
@@ -307,8 +309,8 @@ impl Plan {
             .or_else(routed)
             .filter(|ip| !ip.is_unspecified())
             .ok_or_else(|| {
-                Failure::usage("can't tell at which address other hosts reach this one")
-                    .hint("Say --address IP. `ip address` lists those that it has.")
+                Failure::usage("can't determine the IP address at which other hosts can reach this host")
+                    .hint("Pass --address IP. Run `ip address` to list this host's addresses.")
             })
     }
 

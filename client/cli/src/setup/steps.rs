@@ -90,7 +90,7 @@ impl Step {
             Step::Credential(service) => format!("write {}", plan.host.credential(*service).display()),
             Step::Token(path) => format!("write {}", path.display()),
             Step::Config if config.exists() => {
-                format!("rewrite {0} without comments; {0}.old keeps them", config.display())
+                format!("rewrite {0} (comments are dropped; the original is saved as {0}.old)", config.display())
             }
             Step::Config => format!("write {}", config.display()),
             Step::Start(service) => format!("enable and start cairn-{service}"),

@@ -70,7 +70,7 @@ fn each_tenant_has_its_own_names_and_lists_and_sees_only_public_snapshots_of_oth
     disk(&dev, "alpha/vm1").write(0, &data(1));
     ends(&dev, 0, "volume delete alpha/vm1 --yes --force");
     beta(0, "volume create vm1 2M", "created volume beta/vm1");
-    beta(0, "volume create vm1 2M --if-missing", "found volume beta/vm1");
+    beta(0, "volume create vm1 2M --if-missing", "found existing volume beta/vm1");
     ends(&dev, 0, "trash restore alpha/vm1");
     beta(10, "volume create alpha/vm1 2M", "other tenants");
     beta(2, "volume rename beta/vm1 alpha/vm1", "call it `beta/NAME`");

@@ -29,7 +29,8 @@ pub(super) struct Action {
 const ALL: &[Action] = &[
     Action {
         id: "create", label: "Create volume", call: "CreateVolume", redirect_to: "volume", is_dangerous: false,
-        about: "A volume takes space only as it is written. The volume of a tenant is called `TENANT/NAME`.",
+        about: "Volumes are thin-provisioned: they use space only as data is written. Name a tenant's volume \
+             `TENANT/NAME`.",
         command: "volume create {name} {size} --replicas={replicas} --profile={profile}",
         fields: &[
             ("name", "Name", "vm1"), ("size", "Size", "10GiB"), ("replicas", "Replicas", "3"),
@@ -38,98 +39,101 @@ const ALL: &[Action] = &[
     },
     Action {
         id: "resize", label: "Resize", call: "ResizeVolume", redirect_to: "volume", is_dangerous: false,
-        about: "A volume can grow while it is in use. It can't become smaller.",
-        command: "volume resize {on} {size}", fields: &[("size", "New size, or what to add", "+5GiB")],
+        about: "A volume can be grown while it is in use. It can't be shrunk.",
+        command: "volume resize {on} {size}", fields: &[("size", "New size, or +SIZE to add", "+5GiB")],
     },
     Action {
         id: "snapshot", label: "Snapshot", call: "CreateSnapshots", redirect_to: "volume", is_dangerous: false,
-        about: "A snapshot keeps the present content. The guest goes on.",
+        about: "A snapshot preserves the volume's current contents. The guest keeps running.",
         command: "snapshot create {on}@{snapshot} --expire={expire}",
-        fields: &[("snapshot", "Name of the snapshot", "monday"), ("expire", "Delete it after", "7d")],
+        fields: &[("snapshot", "Snapshot name", "monday"), ("expire", "Expire after", "7d")],
     },
     Action {
         id: "back-up", label: "Back up", call: "CreateBackups", redirect_to: "backups", is_dangerous: false,
-        about: "A mover uploads what has changed since the last backup. The guest goes on.",
-        command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Store, if there are several", "")],
+        about: "Uploads the changes since the last backup to the backup store. The guest keeps running.",
+        command: "backup create {on} --to={store} --no-wait", fields: &[("store", "Backup store (if several)", "")],
     },
     Action {
         id: "cancel-job", label: "Cancel job", call: "CancelJob", redirect_to: "backups", is_dangerous: false,
-        about: "The job ends. A restore leaves no volume, and a schedule tries again later.",
+        about: "Stops the job. A cancelled restore leaves no volume behind. A scheduled backup is retried later.",
         command: "backup cancel {on}", fields: &[],
     },
     Action {
         id: "clone", label: "Clone", call: "CloneVolume", redirect_to: "volume", is_dangerous: false,
-        about: "A clone is ready at once. It reads from the snapshot whatever it has not written itself.",
+        about: "A clone is a copy-on-write volume based on the snapshot. It is ready to use immediately.",
         command: "volume clone {on} {name}", fields: &[("name", "Name of the new volume", "vm2")],
     },
     Action {
         id: "limit", label: "Limit", call: "SetVolumeLimits", redirect_to: "volume", is_dangerous: false,
-        about: "An empty field stays as it is, and 0 removes a value. A running guest follows within seconds.",
+        about: "An empty field keeps its current value, and 0 clears it. Changes apply to a running guest within \
+             seconds.",
         command: "volume limit {on} --iops={iops} --mib={mib} --floor-iops={floor} --weight={weight}",
         fields: &[
-            ("iops", "IOPS at most", "3000"), ("mib", "MiB/s at most", "250"), ("floor", "IOPS reserved", "500"),
+            ("iops", "Maximum IOPS", "3000"), ("mib", "Maximum MiB/s", "250"), ("floor", "Reserved IOPS", "500"),
             ("weight", "Weight", "100"),
         ],
     },
     Action {
         id: "evict", label: "Evict", call: "EvictVolume", redirect_to: "volume", is_dangerous: true,
-        about: "The guest loses the disk for good, and gets I/O errors. The next guest may start at once.",
+        about: "The current guest permanently loses access to the volume and gets I/O errors. Another guest can use \
+             the volume immediately.",
         command: "volume evict {on} --yes", fields: &[],
     },
     Action {
         id: "delete", label: "Delete", call: "TrashVolume", redirect_to: "volumes", is_dangerous: true,
-        about: "The volume and its snapshots go into the trash.",
+        about: "The volume and its snapshots are moved to the trash.",
         command: "volume delete {on} --yes", fields: &[],
     },
     Action {
         id: "restore", label: "Restore", call: "RestoreVolume", redirect_to: "volumes", is_dangerous: false,
-        about: "The volume with this id comes back from the trash, with its snapshots.",
-        command: "trash restore --id={on} --name={name}", fields: &[("name", "Another name", "")],
+        about: "Restores the volume with this id from the trash, together with its snapshots.",
+        command: "trash restore --id={on} --name={name}", fields: &[("name", "New name", "")],
     },
     Action {
-        id: "maintain", label: "Maintain", call: "SetMaintenance", redirect_to: "node", is_dangerous: true,
-        about: "The node may be away for a while, without a rebuild or an alert.",
-        command: "node maintenance {on} {time}", fields: &[("time", "For at most", "2h")],
+        id: "maintain", label: "Start maintenance", call: "SetMaintenance", redirect_to: "node",
+        is_dangerous: true,
+        about: "During maintenance, the node can be offline without triggering a rebuild or an alert.",
+        command: "node maintenance {on} {time}", fields: &[("time", "Maximum duration", "2h")],
     },
     Action {
         id: "end-maintenance", label: "End maintenance", call: "SetMaintenance", redirect_to: "node", is_dangerous: false,
-        about: "If the node is down, that counts as a problem again.",
+        about: "If the node is still down, it is reported as a problem again.",
         command: "node maintenance {on} --end", fields: &[],
     },
     Action {
         id: "drain-node", label: "Drain", call: "DrainNode", redirect_to: "node", is_dangerous: true,
-        about: "The node serves on while its replicas are made elsewhere. It gets no new ones.",
+        about: "Moves all replicas to other nodes while this node keeps serving I/O. No new replicas are placed on it.",
         command: "node drain {on} --yes", fields: &[],
     },
     Action {
         id: "undrain-node", label: "Undrain", call: "DrainNode", redirect_to: "node", is_dangerous: false,
-        about: "The node may hold replicas again.",
+        about: "Replicas can be placed on the node again.",
         command: "node undrain {on}", fields: &[],
     },
     Action {
         id: "scrub", label: "Scrub", call: "ScrubDevices", redirect_to: "node", is_dangerous: false,
-        about: "The node reads and checks all that its devices hold.",
+        about: "The node reads all data on its devices and verifies the checksums.",
         command: "node scrub {on}", fields: &[],
     },
     Action {
         id: "drain-device", label: "Drain", call: "DrainDevice", redirect_to: "device", is_dangerous: true,
-        about: "The replicas of the device are made elsewhere. It gets no new ones.",
+        about: "Moves all replicas to other devices. No new replicas are placed on this device.",
         command: "device drain {on} --yes", fields: &[],
     },
     Action {
         id: "undrain-device", label: "Undrain", call: "DrainDevice", redirect_to: "device", is_dangerous: false,
-        about: "The device may hold replicas again.",
+        about: "Replicas can be placed on the device again.",
         command: "device undrain {on}", fields: &[],
     },
     Action {
         id: "mute", label: "Mute", call: "MuteProblem", redirect_to: "problems", is_dangerous: false,
         about: "A muted problem raises no alert. The mute ends early if the problem gets worse.",
         command: "health mute {on} {time} --why {why}",
-        fields: &[("time", "For", "4h"), ("why", "Why", "a new disk is ordered")],
+        fields: &[("time", "Duration", "4h"), ("why", "Reason", "replacement disk ordered")],
     },
     Action {
         id: "unmute", label: "Unmute", call: "UnmuteProblem", redirect_to: "problems", is_dangerous: false,
-        about: "The problem counts again.",
+        about: "The problem raises alerts again.",
         command: "health unmute {on}", fields: &[],
     },
 ];
@@ -138,7 +142,7 @@ impl Action {
     pub(super) fn find(id: &str) -> Result<&'static Action, Failure> {
         ALL.iter()
             .find(|it| it.id == id)
-            .ok_or_else(|| Failure::new(FailureKind::NotFound, "there is no such action"))
+            .ok_or_else(|| Failure::new(FailureKind::NotFound, "unknown action"))
     }
 
     pub(super) fn needs(&self, key: &str) -> bool {
@@ -164,11 +168,11 @@ impl Action {
         // option.
         let mut values = self.fields.iter().map(|it| it.0).chain(["on"]).map(|key| form.get(key));
         if let Some(value) = values.find(|value| value.starts_with('-')) {
-            return Err(Failure::usage(format!("`{value}` begins with a dash: leave that out")));
+            return Err(Failure::usage(format!("`{value}` must not begin with a dash")));
         }
         if self.is_dangerous && form.get("confirm") != form.get("on") {
             return Err(Failure::new(FailureKind::Refused, "not confirmed: nothing was changed")
-                .hint(format!("Type `{}`.", form.get("on"))));
+                .hint(format!("Type `{}` to confirm.", form.get("on"))));
         }
         Ok(self.expand(|key| form.get(key).to_string()))
     }

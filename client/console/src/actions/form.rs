@@ -52,7 +52,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Op
         @if let Some(refusal) = refusal {
             div.banner.bad id="refusal" role="alert" { samp { (refusal.message) "\n" (refusal.hint.unwrap_or_default()) } }
         }
-        @if let Some(preview) = preview { (card("What would stop", "", preview)) }
+        @if let Some(preview) = preview { (card("Impact of this action", "", preview)) }
         form.card id="form" method="post" action="do" autocomplete="off" spellcheck="false" {
             input type="hidden" name="what" value=(action.id);
             input type="hidden" name="on" value=(on);
@@ -65,7 +65,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, refusal: Op
                 span { "Type " code { (on) } " to confirm" }
                 input name="confirm" required autofocus[action.fields.is_empty()];
             } }
-            div.field.wide { "The same as a command" pre id="command" { (command_line(&args)) } }
+            div.field.wide { "Equivalent command" pre id="command" { (command_line(&args)) } }
             div.tools.wide {
                 button.primary.danger[action.is_dangerous] { (action.label) } a.button href=(back) { "Cancel" }
             }
@@ -85,7 +85,7 @@ async fn preview(visit: &PageContext<'_>, action: &Action, on: &str) -> Result<M
         _ => {
             let volume = visit.volume(on).await?;
             return Ok(html! { dl {
-                (fact("Attached by", volume.attachment.as_ref().map_or("nobody", |it| it.address.as_str())))
+                (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
                 (fact("Guest", volume.guest.as_ref().map_or("none", |it| it.description.as_str())))
                 (fact("Data", volume.used_bytes.map(text::bytes).unwrap_or_default()))
             } });
@@ -94,19 +94,21 @@ async fn preview(visit: &PageContext<'_>, action: &Action, on: &str) -> Result<M
     // Bypass the cache: an operator may power off a host based on this response.
     let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
     let response = meta.explain_stop(request).await;
-    let response = response.map_err(|error| Failure::of_meta("find out what would stop", &meta.endpoints(), &error))?;
+    let response = response.map_err(|error| Failure::of_meta("determine the impact of this action", &meta.endpoints(), &error))?;
     let names = response
         .guests
         .iter()
         .map(|it| it.guest.as_ref().unwrap_or(&it.volume).clone())
         .collect();
     Ok(html! { dl {
-        (fact("Volumes that would stop", affected("bad", response.stopped)))
-        (fact("With one replica left", affected("warn", response.one_replica_left)))
-        (fact("Guests on its host", affected("warn", Some(VolumeNames { count: response.guest_count, names }))))
-        @if response.metadata_stops { (fact("Metadata servers", badge("bad", "no majority without its host"))) }
-        (fact("In maintenance, so counted too", response.in_maintenance.join(", ")))
-        @if response.some_unknown { (fact("Unknown", "devices that the new leader has not heard count as stopped")) }
+        (fact("Volumes that would become unavailable", affected("bad", response.stopped)))
+        (fact("Volumes left with one replica", affected("warn", response.one_replica_left)))
+        (fact("Guests on the same host", affected("warn", Some(VolumeNames { count: response.guest_count, names }))))
+        @if response.metadata_stops { (fact("Metadata servers", badge("bad", "quorum is lost without this host"))) }
+        (fact("In maintenance (also counted as down)", response.in_maintenance.join(", ")))
+        @if response.some_unknown {
+            (fact("Unknown", "devices that have not yet reported to the new leader are counted as down"))
+        }
     } })
 }
 

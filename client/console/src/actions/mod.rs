@@ -62,9 +62,9 @@ impl Runner {
         let _turn = self
             .permits
             .try_acquire()
-            .map_err(|_| Failure::failed("too many actions are under way: try again"))?;
+            .map_err(|_| Failure::failed("too many console actions are in progress: try again"))?;
         let line = command_line(args);
-        tracing::info!(command = ?line, "running an action");
+        tracing::info!(command = ?line, "running a console action");
         let mut command = Command::new(&config.program);
         command
             .arg0("cairn")
@@ -73,8 +73,8 @@ impl Runner {
             .arg(config.meta.endpoints().join(","));
         command.args(args).stdin(Stdio::null()).kill_on_drop(true);
         let ran = timeout(COMMAND_TIMEOUT, command.output()).await.map_err(|_| {
-            Failure::failed("the command has not ended in time")
-                .hint("It may have been done all the same: look before you ask again.")
+            Failure::failed("the command timed out")
+                .hint("The command may still have taken effect. Check before you retry.")
         })?;
         let ran = ran.map_err(|error| Failure::failed(format!("can't run the command: {error}")))?;
         let printed = String::from_utf8_lossy(&[ran.stderr, ran.stdout].concat())
@@ -86,7 +86,7 @@ impl Runner {
                 return Err(Failure::new(FailureKind::Denied, printed));
             }
             Some(_) => return Err(Failure::failed(printed)),
-            None => return Err(Failure::failed(format!("the command has ended with {}", ran.status))),
+            None => return Err(Failure::failed(format!("the command terminated with {}", ran.status))),
         }
         let mut outcomes = lock(&self.outcomes);
         let number = outcomes.front().map_or(1, |it| it.0 + 1);

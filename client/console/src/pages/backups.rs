@@ -29,23 +29,25 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     found.sort_by_key(|it| (it.failure.is_none(), it.current, it.taken_unix_ms));
     let (shown, pager) = paged(&visit.params, &found, ROWS_MAX);
     let rows = html! { @for it in shown { tr {
-        td { @if it.volume == METADATA { b { "The metadata" } } @else { (named("volume", &it.volume)) } }
+        td { @if it.volume == METADATA { b { "Cluster metadata" } } @else { (named("volume", &it.volume)) } }
         (series_cells(it))
     } } };
-    let none = "No volume to show has a backup. `cairn backup create` makes one.";
+    let none = "No backups found. Create one with `cairn backup create`.";
     let volumes = html! {
         (table(&["Volume", "Store", "Last backup", "State"], none, rows))
         (pager)
-        @if series.next.is_some() { p.note { "More volumes have backups: see their own pages." } }
+        @if series.next.is_some() {
+            p.note { "This list is incomplete. For other volumes, see the backups on each volume's page." }
+        }
     };
     let names = Vec::from_iter(stores.stores.iter().map(|it| it.name.as_str()));
-    let about = "Movers copy volumes to stores outside the cluster.";
+    let about = "Backup services (movers) copy volumes to backup stores outside the cluster.";
     let body = html! {
         (heading("Backups", about, search(&visit.params, "Search volumes", "")))
         (super::problems::about(visit, &names))
         div.stack {
             (card("Volumes", prose("`cairn backup list` shows all backups"), volumes))
-            (card("Jobs", format!("{} open", open.jobs.len()), jobs(visit, &open.jobs, &recent.jobs)))
+            (card("Jobs", format!("{} running or queued", open.jobs.len()), jobs(visit, &open.jobs, &recent.jobs)))
             (card("Stores", "", store_table(&stores.stores)))
         }
     };
@@ -57,7 +59,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
 pub(super) fn of_volume(series: &QueryResult<ListSeriesResponse>) -> Markup {
     html! { @if let Ok(response) = series {
         @let rows = html! { @for it in &response.series { tr { (series_cells(it)) } } };
-        (card("Backups", "", table(&["Store", "Last backup", "State"], "The volume has no backup in a store.", rows)))
+        (card("Backups", "", table(&["Store", "Last backup", "State"], "This volume has no backups.", rows)))
     } }
 }
 
@@ -68,7 +70,7 @@ fn series_cells(it: &Series) -> Markup {
         td.long {
             @if let Some(failure) = &it.failure { (badge("bad", &failure.code)) " " (prose(&failure.message)) }
             @else if it.current { (badge("good", "up to date")) }
-            @else if it.backup.is_some() { (badge("calm", "used since then")) }
+            @else if it.backup.is_some() { (badge("calm", "volume used since this backup")) }
             @else { (badge("calm", "none")) }
         }
     }
@@ -82,10 +84,10 @@ fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Markup {
         .take(ROWS_MAX)
         .chain(with(JobState::Queued).take(GLANCE_MAX));
     let shown = shown.chain(recent.iter().filter(has_ended).take(GLANCE_MAX));
-    let headings = [">Job", "What", "Store", "Queued", "State", "Details", ""];
+    let headings = [">Job", "Operation", "Store", "Queued", "State", "Details", ""];
     table(
         &headings,
-        "There is no job.",
+        "No jobs.",
         html! { @for it in shown { (job(visit, it)) } },
     )
 }
@@ -109,7 +111,7 @@ fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
                 (bar("", text::percent(now.done_bytes, now.total_bytes)))
                 (now.phase) " on " (it.mover()) ", " (text::bandwidth(now.bytes_per_second))
                 @if let Some(left) = now.seconds_left { ", " (text::span(left.saturating_mul(1000))) " left" }
-            } @else { "waits for " (it.waits_for()) }
+            } @else { "waiting for " (it.waits_for()) }
         }
         td.num { @if it.ended_unix_ms.is_none() { (button(visit, "cancel-job", &it.id.to_string())) } }
     } }
@@ -118,13 +120,13 @@ fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
 fn store_table(stores: &[Store]) -> Markup {
     let rows = html! { @for it in stores { tr {
         td { b { (it.name) } }
-        td.long { @if it.movers.is_empty() { (badge("bad", "none runs")) } @else { (it.movers.join(", ")) } }
+        td.long { @if it.movers.is_empty() { (badge("bad", "no mover running")) } @else { (it.movers.join(", ")) } }
         td { @if let Some(ms) = it.swept_unix_ms { (time(ms)) } @else { (text::DASH) } }
         td.dim.mono { (it.id()) }
     } } };
     table(
-        &["Store", "Movers", "Last sweep", "Id"],
-        "No mover runs. `cairn serve mover` starts one.",
+        &["Store", "Movers", "Last sweep (cleanup)", "Id"],
+        "No mover (backup service) is running. Start one with `cairn serve mover`.",
         rows,
     )
 }

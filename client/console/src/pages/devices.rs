@@ -184,7 +184,7 @@ pub(super) async fn node(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let body = html! {
         (heading(name, html! { (node_state(node)) " " (location_text(&location(node))) }, tools))
         (problems::about(visit, &Vec::from_iter(node.devices.iter().map(|it| it.uuid.as_str()).chain([name]))))
-        (card("Devices", "", html! { (table(&headings, "The node has no device.", rows)) (pager) }))
+        (card("Devices", "", html! { (table(&headings, "This node has no devices.", rows)) (pager) }))
         div.columns { (card("Details", "", details)) }
     };
     Ok(Page::new("Devices", name, body))
@@ -205,7 +205,7 @@ pub(super) async fn device(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (problems::about(visit, &[&device.uuid]))
         (charts(&history))
         div.columns {
-            (card("Who uses it", "", loads.map_or_else(|why| failure(&why), |it| users(it.get(&device.uuid)))))
+            (card("Load by volume", "", loads.map_or_else(|why| failure(&why), |it| users(it.get(&device.uuid)))))
             (card("Details", "", details(device)))
         }
     };
@@ -214,7 +214,7 @@ pub(super) async fn device(visit: &PageContext<'_>) -> Result<Page, Failure> {
 
 fn users(load: Option<&DeviceLoad>) -> Markup {
     let Some(load) = load else {
-        return html! { p.empty { "The device has no I/O now." } };
+        return html! { p.empty { "No I/O on this device at the moment." } };
     };
     let row = |who: Markup, percent: u32| {
         html! {
@@ -223,10 +223,10 @@ fn users(load: Option<&DeviceLoad>) -> Markup {
     };
     let rows = html! {
         @for it in &load.volumes { (row(named("volume", &it.volume), it.percent)) }
-        (row(html! { "Rebuilds and moves" }, load.repair_percent))
+        (row(html! { "Rebuilds and replica moves" }, load.repair_percent))
     };
     html! {
-        (table(&["Who", "", ">Share"], "", rows)) p.note { "Mean wait in its queue: " (text::latency(load.queue_us)) }
+        (table(&["Source", "", ">Share"], "", rows)) p.note { "Average queue wait: " (text::latency(load.queue_us)) }
     }
 }
 
@@ -248,7 +248,7 @@ fn details(device: &Device) -> Markup {
             (fact("Index memory", format!("{} of {}", bytes(it.used_bytes), bytes(it.limit_bytes))))
         }
         @if let Some(it) = &device.scrub {
-            (fact("Last scrub", it.finished_unix_ms.map_or(html! { "none yet" }, time)))
+            (fact("Last scrub", it.finished_unix_ms.map_or(html! { "never" }, time)))
             (fact("Damaged blocks", it.damaged_blocks))
         }
         (fact("UUID", html! { span.mono { (device.uuid) } }))

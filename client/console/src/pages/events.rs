@@ -28,17 +28,17 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         td.long { (prose(&it.message)) @if let Some(cause) = &it.cause { p.dim { (prose(cause)) } } }
         td.dim title=[&it.from] { (it.by()) }
     } } };
-    let about = html! { "The newest first" @if !volume.is_empty() { ", of volume " (named("volume", volume)) } "." };
+    let about = html! { "Newest first" @if !volume.is_empty() { ", for volume " (named("volume", volume)) } "." };
     let body = html! {
         (heading("Events", about, search(&visit.params, "Search events", "volume")))
-        section.card.events { (table(&["When", "Kind", "What", "By"], "No event matches.", rows)) (pager) }
+        section.card.events { (table(&["Time", "Type", "Message", "By"], "No matching events.", rows)) (pager) }
     };
     Ok(Page::new("Events", "Events", body))
 }
 
 pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> Markup {
     let body = match events {
-        Ok(response) if response.events.is_empty() => html! { p.empty { "No recent event." } },
+        Ok(response) if response.events.is_empty() => html! { p.empty { "No recent events." } },
         Ok(response) => {
             html! {
                 ul.feed {

@@ -20,12 +20,12 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     );
     exports.sort_by_key(|it| it.state() == State::Up);
     let (shown, pager) = paged(&visit.params, &exports, ROWS_MAX);
-    let headings = ["Export", "State", "Guests", ">Volumes", ">Heard", "Version"];
-    let none = "No export to show. `cairn serve export` starts one.";
+    let headings = ["Export", "State", "Guests", ">Volumes", ">Last seen", "Version"];
+    let none = "No exports found. Start one with `cairn serve export`.";
     let body = html! {
         (heading(
             "Exports",
-            "An export serves volumes to the VMs of its host.",
+            "An export is the process that serves volumes to the VMs on its host.",
             search(&visit.params, "Search exports", ""),
         ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }

@@ -42,5 +42,5 @@ pub(crate) async fn get(name: &str, visit: &PageContext<'_>) -> Page {
 }
 
 fn not_found(kind: &str, name: &str) -> Failure {
-    Failure::new(FailureKind::NotFound, format!("there is no {kind} `{name}`"))
+    Failure::new(FailureKind::NotFound, format!("{kind} `{name}` not found"))
 }

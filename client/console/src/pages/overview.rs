@@ -99,8 +99,8 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
         _ if status.groups_unavailable > 0 => ("bad", "Some volumes are unavailable.".to_string()),
         (_, some @ 1..) => ("warn", format!("{least}{} degraded.", are(some))),
         _ if status.groups_degraded > 0 => ("warn", "Some volumes are degraded.".to_string()),
-        _ if status.state() == Health::Unknown => ("calm", "The leader has not heard everybody yet.".to_string()),
-        _ if in_state(Health::Unknown) > 0 => ("calm", "Some replicas are not compared yet.".to_string()),
+        _ if status.state() == Health::Unknown => ("calm", "Not all nodes have reported to the metadata leader yet.".to_string()),
+        _ if in_state(Health::Unknown) > 0 => ("calm", "Some replicas have not been checked for consistency yet.".to_string()),
         _ if full_tenants(status).next().is_some() => ("warn", "A tenant has used up its quota.".to_string()),
         _ if slow > 0 => ("warn", "Some I/O is slow.".to_string()),
         _ if !status.problems.is_empty() => ("warn", String::new()),
@@ -114,8 +114,8 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
     let second = match (status.problems.len(), fragile) {
         (1, _) => "1 problem needs attention.".to_string(),
         (some @ 2.., _) => format!("{some} problems need attention."),
-        (_, Some(0)) if status.members.len() >= 3 => "One host may fail.".to_string(),
-        (_, Some(some @ 1..)) => format!("{} may stop if a host fails.", count(some as u64, "volume")),
+        (_, Some(0)) if status.members.len() >= 3 => "The cluster can tolerate the failure of one host.".to_string(),
+        (_, Some(some @ 1..)) => format!("{} may become unavailable if a host fails.", count(some as u64, "volume")),
         _ => String::new(),
     };
     let is_critical = status.problems.iter().any(|it| it.severity() == Severity::Critical);
@@ -152,7 +152,7 @@ fn busiest(loads: &ListVolumeLoadsResponse) -> Markup {
     } };
     table(
         &["Volume", ">IOPS", ">Bandwidth", ">Latency"],
-        "No volume has I/O now.",
+        "No volume I/O at the moment.",
         rows,
     )
 }
@@ -168,9 +168,9 @@ fn pool(pool: &Pool) -> Markup {
             (bar(fullness(percent), percent))
         }
         dl {
-            (fact("Guests can still write", bytes(pool.writable_bytes)))
-            (fact("Forecast", forecast.as_deref().unwrap_or("no daily growth seen yet")))
-            (fact("Promised to volumes", format!("{} %", text::percent(pool.promised_bytes, pool.capacity_bytes))))
+            (fact("Available for guest writes", bytes(pool.writable_bytes)))
+            (fact("Forecast", forecast.as_deref().unwrap_or("no daily growth measured yet")))
+            (fact("Provisioned to volumes", format!("{} %", text::percent(pool.promised_bytes, pool.capacity_bytes))))
             (fact("Fullest device", html! { (pool.fullest_percent) " % on " (named("node", &pool.fullest_node)) }))
             @if pool.balance() == BalanceState::Balanced { (fact("Balance", "balanced")) }
             @else { (fact("Balance", prose(&pool.balance_message))) }
@@ -180,7 +180,7 @@ fn pool(pool: &Pool) -> Markup {
 
 fn members(status: &ClusterStatus) -> Markup {
     let rows = html! { @for it in &status.members { tr {
-        td { "meta " (it.id) @if status.leader_id == Some(it.id) { span.tag { "leads" } } }
+        td { "meta " (it.id) @if status.leader_id == Some(it.id) { span.tag { "leader" } } }
         td.mono.dim { (it.address) }
         td.num { (state(it.state())) }
     } } };
@@ -200,7 +200,7 @@ fn versions(status: &ClusterStatus) -> Markup {
     card(
         "Versions",
         format!("Feature level {}", status.feature_level),
-        table(&["Version", ">Level", ">Servers"], "", rows),
+        table(&["Version", ">Feature level", ">Servers"], "", rows),
     )
 }
 

@@ -26,7 +26,7 @@ fn describe(problem: &Problem) -> Markup {
     html! {
         p { (prose(&problem.message)) }
         @if let Some(mute) = &problem.mute {
-            p.dim { "Muted by " (mute.by) ": " (mute.why) ". That ends " (time(mute.until_unix_ms)) "." }
+            p.dim { "Muted by " (mute.by) ": " (mute.why) ". The mute expires " (time(mute.until_unix_ms)) "." }
         }
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
                     " " a href=(link("volume", &[("name", name)])) { "Open " (name) }
                 }
                 @else if let Some(uuid) = &cause.device {
-                    " " a href=(link("device", &[("name", uuid)])) { "Open the device" }
+                    " " a href=(link("device", &[("name", uuid)])) { "Open device" }
                 }
             } }
         }
@@ -90,9 +90,9 @@ pub(super) async fn all(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let all = [&status.problems[..], &status.notices[..]].concat();
     let (shown, pager) = paged(&visit.params, &all, ROWS_MAX);
     let body = html! {
-        (heading("Problems", "The most urgent first. Each leads to its section of the runbook.", ""))
+        (heading("Problems", "Most urgent first. Each problem links to its section of the runbook.", ""))
         section.card {
-            @if all.is_empty() { p.empty { "The cluster has reported no problem." } }
+            @if all.is_empty() { p.empty { "No problems reported." } }
             (list(shown, ROWS_MAX))
             (pager)
         }
@@ -111,7 +111,7 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let mut all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let problem = all.find(|it| it.code == code && (subject.is_empty() || it.subject == subject));
     let subject = problem.map_or(subject, |it| &it.subject);
-    let section = guide::section(code, subject).ok_or_else(|| not_found("section of the runbook for", code))?;
+    let section = guide::section(code, subject).ok_or_else(|| not_found("runbook section", code))?;
     let section = html! {
         article.guide { (section) }
         @if let Some(note) = &visit.console.config.runbook_note { p.note { (prose(note)) } }
@@ -134,12 +134,12 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
             @else { (button(visit, "mute", &selector(subject))) }
         }
     };
-    let about = html! { @if let Some(since) = problem.and_then(|it| it.since_unix_ms) { "Began " (time(since)) } };
+    let about = html! { @if let Some(since) = problem.and_then(|it| it.since_unix_ms) { "Started " (time(since)) } };
     let body = html! {
         (heading(code, about, tools))
         div.stack {
             @if let Some(it) = problem { ul.card.findings { li { (severity(it)) div { (describe(it)) } } } }
-            @else if visit.outage.is_none() { p.banner.good { "The cluster does not report this problem now." } }
+            @else if visit.outage.is_none() { p.banner.good { "This problem is not currently reported." } }
         }
         (card("Runbook", html! { a href={ "guide#" (code) } { "All sections" } }, section))
         (repairs::reasons(&heal))

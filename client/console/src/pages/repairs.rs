@@ -27,9 +27,9 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
     let node = first.node();
     let percent = text::percent(copied, copied.saturating_add(sum(|it| it.remaining_bytes)));
     let (doing, percent) = match first.state() {
-        RepairState::AwaitingReturn => (format!("waits for {node}, then needs a spare device"), None),
-        RepairState::NoSpare => ("no device can take a replica".to_string(), None),
-        RepairState::Comparing => (format!("comparing on {node}"), Some(percent)),
+        RepairState::AwaitingReturn => (format!("waiting for {node} to come back online; otherwise needs a spare device"), None),
+        RepairState::NoSpare => ("no device is available for a new replica".to_string(), None),
+        RepairState::Comparing => (format!("comparing replica data on {node}"), Some(percent)),
         RepairState::Copying => (format!("copying to {node}"), Some(percent)),
         _ => ("waiting".to_string(), None),
     };
@@ -43,8 +43,8 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
 
 fn of_drain(drain: &Drain) -> Markup {
     let doing = match drain.state() {
-        DrainState::Empty => "drained: it may be removed",
-        DrainState::NoPlace => "draining: no device can take its replicas",
+        DrainState::Empty => "drained: safe to remove",
+        DrainState::NoPlace => "drain blocked: no other device can accept the replicas",
         _ => "draining",
     };
     let what = html! { (named("node", &drain.node)) @if let Some(uuid) = &drain.device { " " (device_link(uuid)) } };
@@ -85,7 +85,9 @@ pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> 
         }
     };
     html! {
-        @if !rows.0.is_empty() { (card("Rebuilds and moves", total, table(&["What", "State", "", ">Left"], "", rows))) }
+        @if !rows.0.is_empty() {
+            (card("Rebuilds and replica moves", total, table(&["Item", "State", "", ">Remaining"], "", rows)))
+        }
     }
 }
 
@@ -109,5 +111,5 @@ pub(super) fn reasons(heal: &QueryResult<ExplainHealResponse>) -> Markup {
             p { (prose(&it.message)) ". " @if let Some(advice) = &it.advice { (prose(advice)) "." } }
         }
     } } } };
-    html! { @if !alike.is_empty() { (card("What replicas wait for", prose("`cairn explain heal`"), body)) } }
+    html! { @if !alike.is_empty() { (card("Replicas waiting for repair", prose("`cairn explain heal`"), body)) } }
 }

@@ -28,11 +28,11 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         "Snapshots",
         "Default limits",
     ];
-    let none = "No tenant to show. `cairn tenant create NAME` makes one.";
+    let none = "No tenants found. Create one with `cairn tenant create NAME`.";
     let body = html! {
         (heading(
             "Tenants",
-            "What each has, and its quotas. Sizes count one replica.",
+            "Usage and quotas per tenant. Sizes are before replication.",
             search(&visit.params, "Search tenants", ""),
         ))
         section.card { (table(&headings, none, html! { @for it in shown { (row(it)) } })) (pager) }

@@ -55,10 +55,10 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             @if let Some(it) = &volume.health {
                 @if let Some(wait) = &it.wait { p.banner.bad { (prose(&wait.message)) } }
                 @if it.device_full {
-                    p.banner.bad { "A device is full, and refuses new data. " a href="problems" { "What to do" } }
+                    p.banner.bad { "A device is full and is rejecting new data. " a href="problems" { "What to do" } }
                 }
                 @if it.damaged {
-                    p.banner.warn { "Some damage is not repaired yet. " a href="problems" { "What to do" } }
+                    p.banner.warn { "Some damaged data has not been repaired yet. " a href="problems" { "What to do" } }
                 }
             }
             (repairs::reasons(&heal))
@@ -67,7 +67,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         (charts(&history))
         div.columns {
             div.stack {
-                (card("Where its time goes", "", time_spent(&slow)))
+                (card("Latency breakdown", "", time_spent(&slow)))
                 (card("Snapshots and clones", "", family))
                 (super::backups::of_volume(&series))
                 (events::recent(&recent, name))
@@ -89,11 +89,11 @@ fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
         .map(|it| it.volumes.first().and_then(|it| Some((it, it.load.as_ref()?))))
     {
         Err(why) => failure(why),
-        Ok(None) => html! { p.empty { "The volume has no I/O now." } },
+        Ok(None) => html! { p.empty { "No I/O on this volume at the moment." } },
         Ok(Some((volume, load))) => html! {
             (stages("Reads", load.read, load.read_stages))
             (stages("Writes", load.write, load.write_stages))
-            @if volume.causes.is_empty() { p.note { "Nothing unusual slows it." } }
+            @if volume.causes.is_empty() { p.note { "No unusual cause of latency detected." } }
             @else { ul.findings { (problems::slow_volume(volume)) } }
         },
     }
@@ -103,7 +103,7 @@ fn details(volume: &Volume) -> Markup {
     html! { dl {
         (fact("Description", &volume.description))
         (fact("Guest", volume.guest.as_ref().map_or("", |it| it.description.as_str())))
-        (fact("Attached by", volume.attachment.as_ref().map_or("nobody", |it| it.address.as_str())))
+        (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
         (fact("Limits", text::limits(volume.limits)))
         (fact("Replicas", format!("{}, write quorum {}", volume.replicas, volume.write_quorum)))
         (fact("Failure domain", word(volume.failure_domain())))
@@ -150,7 +150,7 @@ fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones
     let newest_first = Vec::from_iter(snapshots.iter().rev());
     let (shown, pager) = paged(&visit.params, &newest_first, ROWS_MAX);
     let own = html! { li {
-        div { b { (volume.name) } @if snapshots.is_empty() { span.dim { "has no snapshot" } } }
+        div { b { (volume.name) } @if snapshots.is_empty() { span.dim { "no snapshots" } } }
         ul { @for it in shown { (snapshot(visit, it, clones)) } }
     } };
     html! {
@@ -185,7 +185,9 @@ fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
             b { "@" (it.name) }
             @for (tag, holds) in tags { @if holds { span.tag { (tag) } } }
             (time(it.taken_unix_ms))
-            @if let Some(own) = it.exclusive_bytes { span.dim title="What deleting it frees" { (bytes(own)) } }
+            @if let Some(own) = it.exclusive_bytes {
+                span.dim title="Space freed by deleting this snapshot" { (bytes(own)) }
+            }
             @if !it.bookmark && !it.hidden { (button(visit, "clone", &format!("{}@{}", it.volume, it.name))) }
         }
         ul {

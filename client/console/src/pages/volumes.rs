@@ -58,7 +58,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         ">Latency",
     ];
     let about = html! {
-        @if all.more { "These are only the first volumes. Search by the start of a name to find others." }
+        @if all.more { "Only the first volumes are shown. Search by name prefix to find others." }
         @else {
             (text::count(
                 all.rows.len() as u64,
@@ -77,7 +77,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             }
             (table(
                 &headings,
-                "No volume to show.",
+                "No volumes found.",
                 html! { @for it in shown { (row(it, &status, loads.get(&it.id).copied())) } },
             ))
             (pager)
@@ -119,7 +119,10 @@ pub(super) async fn trash(visit: &PageContext<'_>) -> Result<Page, Failure> {
         td.num.dim { (it.id) }
         td.num { (bytes(it.size_bytes)) }
         td { (time(it.trashed_unix_ms())) }
-        td { @if let Some(at) = it.purge_unix_ms { (time(at)) } @else if it.retained { "after its last snapshot" } }
+        td {
+            @if let Some(at) = it.purge_unix_ms { (time(at)) }
+            @else if it.retained { "after its last snapshot is deleted" }
+        }
         td.num { (button(visit, "restore", &it.id.to_string())) }
     } } };
     let body = html! {

@@ -60,7 +60,7 @@ impl Controller {
                 .await
                 .map_err(from_meta_error)?;
             let Some(profile) = all.profiles.into_iter().find(|it| it.name == class.profile) else {
-                let message = format!("there is no profile `{:.64}`: see `cairn profile list`", class.profile);
+                let message = format!("profile `{:.64}` not found: see `cairn profile list`", class.profile);
                 return Err(Status::invalid_argument(message));
             };
             (medium, replicas) = (profile.medium, profile.replicas);

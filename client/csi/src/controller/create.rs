@@ -51,7 +51,8 @@ impl Controller {
             for _ in 0..ATTEMPTS_MAX {
                 if let Some(volume) = this.find_or_create(call, &turn, &wanted).await? {
                     if let Err(error) = this.bound_origins(&volume).await {
-                        tracing::warn!("volume `{}` keeps its origins: {error}", volume.name);
+                        tracing::warn!("can't flatten the clone chain of volume `{}`, so it still depends on its \
+                             parent snapshots: {error}", volume.name);
                     }
                     return Ok(this.describe(&volume));
                 }
@@ -247,7 +248,7 @@ impl VolumeSpec {
     fn clone_of(&self, source: &str, size_bytes: u64) -> Result<admin::CreateVolumeRequest, Status> {
         // The clone would inherit the source's tenant, so a retried call would not find it under the expected name.
         if let Some((tenant, _)) = source.split_once('/').filter(|_| self.volume.tenant.is_empty()) {
-            let message = format!("the source belongs to tenant `{tenant}`: use a class with the parameter `tenant`");
+            let message = format!("the source volume belongs to tenant `{tenant}`: use a storage class that sets the parameter `tenant`");
             return Err(Status::invalid_argument(message));
         }
         self.sizes.admitting(size_bytes, "the source")?;
@@ -258,14 +259,14 @@ impl VolumeSpec {
         let differs = |label: &str| self.volume.labels.get(label) != found.labels.get(label);
         let size = found.size_bytes;
         let why = match parameters::difference(&self.volume, found) {
-            _ if differs(NAME_LABEL) => "CSI has not created it under this name".to_string(),
-            _ if differs(SOURCE_LABEL) => "it has another source".to_string(),
-            _ if !self.sizes.contains(size) || size < self.min_size => format!("it has {size} bytes"),
-            Some(key) => format!("it differs in `{key}`"),
+            _ if differs(NAME_LABEL) => "it was not created by CSI under this name".to_string(),
+            _ if differs(SOURCE_LABEL) => "it was created from a different source".to_string(),
+            _ if !self.sizes.contains(size) || size < self.min_size => format!("its size is {size} bytes"),
+            Some(key) => format!("its `{key}` setting differs"),
             None => return Ok(()),
         };
         Err(Status::already_exists(format!(
-            "there is a volume `{}` already, and {why}: choose another name",
+            "volume `{}` already exists, and {why}: choose another name",
             found.name
         )))
     }

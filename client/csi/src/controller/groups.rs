@@ -46,7 +46,7 @@ impl Controller {
         }
         if ids.len() > GROUP_VOLUMES_MAX {
             return Err(Status::failed_precondition(format!(
-                "a group snapshot has at most {GROUP_VOLUMES_MAX} volumes"
+                "a group snapshot can include at most {GROUP_VOLUMES_MAX} volumes"
             )));
         }
         let volumes: Result<BTreeSet<_>, _> = ids
@@ -104,7 +104,7 @@ impl Controller {
         let mut members = self.taken_by(&group.request.to_string()).await?;
         members.retain(|it| self.group_of(it) == Some(group));
         if members.is_empty() {
-            return Err(Status::not_found(format!("there is no group snapshot `{group}`")));
+            return Err(Status::not_found(format!("group snapshot `{group}` not found")));
         }
         if listed.is_empty() {
             return Err(missing("snapshot_ids"));
@@ -143,6 +143,6 @@ impl Controller {
 
 fn mismatch(group: GroupHandle) -> Status {
     Status::invalid_argument(format!(
-        "`snapshot_ids` are not the members of the group snapshot `{group}`"
+        "`snapshot_ids` does not match the members of group snapshot `{group}`"
     ))
 }

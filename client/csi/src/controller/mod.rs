@@ -188,7 +188,7 @@ impl Controller {
         }
         let own = self.cluster;
         Err(Status::not_found(format!(
-            "the id is of cluster {cluster}, and the plugin's credential is of {own}"
+            "the id belongs to cluster {cluster}, but the CSI plugin's credential is for cluster {own}"
         )))
     }
 
@@ -234,10 +234,10 @@ fn page_size(max_entries: i32) -> Result<usize, Status> {
     match usize::try_from(max_entries) {
         Ok(0) => Ok(PAGE_MAX),
         Ok(count) => Ok(count.min(PAGE_MAX)),
-        Err(_) => Err(Status::invalid_argument("`max_entries` is negative")),
+        Err(_) => Err(Status::invalid_argument("`max_entries` must not be negative")),
     }
 }
 
 fn bad_token() -> Status {
-    Status::aborted("`starting_token` is not valid: list again from the beginning")
+    Status::aborted("`starting_token` is not valid: restart the listing from the beginning")
 }

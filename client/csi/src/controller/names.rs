@@ -21,7 +21,7 @@ pub(super) fn check(name: &str) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::invalid_argument(format!(
-        "a name has at most {NAME_BYTES_MAX} bytes, and no control characters"
+        "the name must be at most {NAME_BYTES_MAX} bytes long and must not contain control characters"
     )))
 }
 

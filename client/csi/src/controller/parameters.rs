@@ -18,7 +18,7 @@ const KUBERNETES: &str = "csi.storage.k8s.io/";
 pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<admin::CreateVolumeRequest, Status> {
     if !mutable.is_empty() {
         return Err(Status::invalid_argument(
-            "Cairn has no mutable parameters: use those of the storage class",
+            "Cairn does not support mutable parameters: set parameters in the storage class",
         ));
     }
     let mut class = admin::CreateVolumeRequest {
@@ -26,10 +26,10 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
         ..Default::default()
     };
     for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(KUBERNETES)) {
-        let wrong = |say: &str| Status::invalid_argument(format!("parameter `{key}` is `{value:.64}`: say {say}"));
+        let wrong = |say: &str| Status::invalid_argument(format!("invalid value `{value:.64}` for parameter `{key}`: expected {say}"));
         match (key.as_str(), value.as_str()) {
             // Reject empty names: an empty `kek` from a template must not silently disable encryption.
-            ("profile" | "tenant" | "kek", "") => return Err(wrong("a name, or leave it out")),
+            ("profile" | "tenant" | "kek", "") => return Err(wrong("a name (or omit the parameter)")),
             ("profile", name) => class.profile = name.into(),
             ("tenant", name) => class.tenant = name.into(),
             ("kek", name) => class.kek = Some(name.into()),
@@ -48,14 +48,14 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
             _ => {
                 return Err(unknown(
                     key,
-                    "Cairn knows profile, replicas, failureDomain, tenant, kek and onFull",
+                    "the valid parameters are profile, replicas, failureDomain, tenant, kek and onFull",
                 ));
             }
         }
     }
     if !class.profile.is_empty() && (class.replicas, class.failure_domain) != (0, 0) {
         return Err(Status::invalid_argument(
-            "a profile sets `replicas` and `failureDomain`: leave them out",
+            "`replicas` and `failureDomain` can't be combined with a profile, which already sets them: omit them",
         ));
     }
     Ok(class)
@@ -64,13 +64,13 @@ pub(super) fn of_volume(parameters: &StringMap, mutable: &StringMap) -> Result<a
 /// Validates the `parameters` of a snapshot class, and returns the labels to set on the snapshot.
 pub(super) fn of_snapshot(parameters: &StringMap) -> Result<StringMap, Status> {
     match parameters.keys().find(|key| !key.starts_with(KUBERNETES)) {
-        Some(key) => Err(unknown(key, "snapshots have no parameters")),
+        Some(key) => Err(unknown(key, "snapshots accept no parameters")),
         None => Ok(labels(parameters)),
     }
 }
 
 fn unknown(key: &str, known: &str) -> Status {
-    Status::invalid_argument(format!("parameter `{key:.64}` is unknown: {known}"))
+    Status::invalid_argument(format!("unknown parameter `{key:.64}`: {known}"))
 }
 
 /// Derives labels from the Kubernetes namespace and object name in `parameters`, so that an operator can see who owns a
@@ -137,7 +137,7 @@ impl Sizes {
             return Ok(self);
         }
         Err(Status::out_of_range(format!(
-            "{what} needs {bytes} bytes, and the limit is {limit}: sizes are multiples of 4 KiB, up to 256 TiB"
+            "{what} needs {bytes} bytes, but the limit is {limit}: volume sizes are multiples of 4 KiB, up to 256 TiB"
         )))
     }
 

@@ -58,7 +58,7 @@ impl Controller {
             {
                 let of = Vec::from_iter(found.into_iter().map(|it| it.volume)).join("`, `");
                 return Err(Status::already_exists(format!(
-                    "there is a snapshot `{name}` of `{of}` already: choose another name"
+                    "snapshot `{name}` already exists for `{of}`: choose another name"
                 )));
             }
             let mut turns = vec![turn.clone()];
@@ -105,7 +105,7 @@ impl Controller {
             if Instant::now() >= end {
                 return Err(ClientError {
                     code: Code::Timeout,
-                    message: format!("the snapshot still waits for {what}: see `cairn status`"),
+                    message: format!("the snapshot is still waiting for {what}: see `cairn status`"),
                     outcome_unknown: true,
                 });
             }
@@ -136,7 +136,7 @@ impl Controller {
                 let snapshot = this.snapshot(handle).await?;
                 match this.group_of(&snapshot) {
                     Some(group) => Err(Status::invalid_argument(format!(
-                        "the snapshot is a part of the group snapshot `{group}`: delete that"
+                        "the snapshot is part of group snapshot `{group}`: delete the group snapshot instead"
                     ))),
                     None => this.remove(&[snapshot]).await,
                 }
@@ -170,7 +170,7 @@ impl Controller {
     pub(super) async fn snapshot(&self, handle: SnapshotHandle) -> Result<admin::Snapshot, Status> {
         let mut all = self.snapshots_of(handle.volume).await?.into_iter();
         let found = all.find(|it| it.layer == handle.layer.0);
-        found.ok_or_else(|| Status::not_found(format!("there is no snapshot `{handle}`: see `cairn snapshot list`")))
+        found.ok_or_else(|| Status::not_found(format!("snapshot `{handle}` not found: see `cairn snapshot list`")))
     }
 
     async fn snapshots_of(&self, handle: VolumeHandle) -> Result<Vec<admin::Snapshot>, Status> {

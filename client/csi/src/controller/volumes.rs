@@ -33,7 +33,7 @@ impl Controller {
         }
         // Query again, because a recovery may have finished between the two responses.
         meta.get_volume(request).await.map_err(|error| match error.code {
-            Code::Recovering => Status::not_found(format!("there is no volume `{handle}`: see `cairn volume list`")),
+            Code::Recovering => Status::not_found(format!("volume `{handle}` not found: see `cairn volume list`")),
             _ => from_meta_error(error),
         })
     }
@@ -60,7 +60,7 @@ impl Controller {
                 loop {
                     match this.acquire_permit().await.trash_volume(request.clone()).await {
                         Err(error) if error.code == Code::VolumeAttached && Instant::now() < end => {
-                            turn.waits_for(format!("a goodbye: {error}"));
+                            turn.waits_for(format!("the volume's client to disconnect: {error}"));
                         }
                         result => return result.map_err(from_meta_error),
                     }
@@ -167,9 +167,9 @@ impl Controller {
         let class = parameters::of_volume(&request.parameters, &request.mutable_parameters);
         let message = match (floor, class.map(|class| parameters::difference(&class, &volume))) {
             (Err(why), _) => why,
-            (Ok(floor), _) if volume.size_bytes < floor => format!("XFS needs {floor} bytes: expand the volume"),
+            (Ok(floor), _) if volume.size_bytes < floor => format!("XFS needs a volume of at least {floor} bytes: expand the volume"),
             (_, Err(status)) => status.message().to_string(),
-            (_, Ok(Some(key))) => format!("volume `{}` differs in `{key}`", volume.name),
+            (_, Ok(Some(key))) => format!("the `{key}` setting of volume `{}` differs from the request", volume.name),
             (_, Ok(None)) => String::new(),
         };
         let confirmed = message

@@ -37,7 +37,7 @@ pub(super) async fn of_pod(context: &BTreeMap<String, String>) -> Result<Option<
     let found = tokio::time::timeout(API_SERVER_TIME_MAX, find(namespace, name, uid)).await;
     found.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
         Status::unavailable(format!(
-            "can't ask the API server whether pod {namespace}/{name} is a VM: {error}"
+            "can't query the Kubernetes API server to check whether pod {namespace}/{name} is a VM: {error}"
         ))
     })
 }
@@ -62,11 +62,11 @@ async fn metadata(namespace: &str, name: &str, uid: &str) -> Fallible<Value> {
     // Validate the names: a pod's creator chooses its owner references, and they become part of the URL path.
     let is_name = |text: &str| text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
     if !is_name(namespace) || !is_name(name) {
-        return Err(format!("`{name:.64}` is no name of a pod").into());
+        return Err(format!("`{name:.64}` is not a valid pod name").into());
     }
     let pod = get(&format!("/api/v1/namespaces/{namespace}/pods/{name}")).await?;
     if pod["metadata"]["uid"] != uid {
-        return Err(format!("another pod has the name {name} by now").into());
+        return Err(format!("pod {name} has been replaced by another pod with the same name").into());
     }
     Ok(pod["metadata"].clone())
 }
@@ -98,7 +98,7 @@ async fn get(path: &str) -> Fallible<Value> {
         .header(AUTHORIZATION, format!("Bearer {}", read("token")?.trim()));
     let response = sender.send_request(request.body(String::new())?).await?;
     if !response.status().is_success() {
-        return Err(format!("it answers {} for {path}", response.status()).into());
+        return Err(format!("the API server returned {} for {path}", response.status()).into());
     }
     let body = Limited::new(response.into_body(), POD_BYTES_MAX).collect().await;
     Ok(serde_json::from_slice(

@@ -37,19 +37,19 @@ pub(super) fn prepare(
     let refuse = |why: &str| Err(Status::failed_precondition(format!("volume `{name}` {why}")));
     if is_unfinished || (!attached.has_data && first == format::ZEROS) {
         if device.read_only {
-            return refuse("has no file system yet: mount it once with a mode that writes");
+            return refuse("has no file system yet: mount it once with a read-write access mode to format it");
         }
         let file_system = wanted.unwrap_or_default();
         return format::format(volume, device, &file, file_system, is_unfinished).map(|()| file_system);
     }
     let Some(found) = recognise(&first) else {
-        return refuse("has data, but neither ext4 nor XFS, so it is not formatted: use it as a raw block volume");
+        return refuse("contains data that is neither ext4 nor XFS, and will not be formatted: use it as a raw block volume");
     };
     if let Some(wanted) = wanted.filter(|it| *it != found) {
         let found = found.name();
         let wanted = wanted.name();
         return refuse(&format!(
-            "has {found}, so it is not formatted with {wanted}: ask for {found}"
+            "already contains {found}, and will not be reformatted as {wanted}: request {found} instead"
         ));
     }
     // Run `e2fsck`, because ext4 cannot grow while it has a recorded error. XFS checks its log at mount time.
@@ -93,7 +93,7 @@ pub(super) fn has_failed(mount: &Entry) -> bool {
 /// Opens `device` and takes an exclusive `flock` on it. Tools such as `e2fsck` inherit the lock, so if the plugin is
 /// killed and restarted while a tool still runs, the next CSI call waits for that tool to finish.
 fn lock(turn: &VolumeGuard, device: &Path) -> Result<File, Status> {
-    turn.waits_for(format!("a program that has locked {}", device.display()));
+    turn.waits_for(format!("another program to release its lock on {}", device.display()));
     let file = File::open(device).map_err(internal_error(format!("open {}", device.display())))?;
     let lock = || rustix::fs::flock(&file, FlockOperation::LockExclusive);
     rustix::io::retry_on_intr(lock).map_err(internal_error("lock the device"))?;
@@ -115,7 +115,7 @@ pub(super) fn run(turn: &VolumeGuard, file: &File, command: &mut Command) -> Res
     let said = [output.stderr, output.stdout].concat();
     let said = Vec::from_iter(String::from_utf8_lossy(&said).split_whitespace()).join(" ");
     Err(Status::internal(format!(
-        "{tool} has failed ({}): {said:.TOOL_MESSAGE_CHARS_MAX$}",
+        "{tool} failed ({}): {said:.TOOL_MESSAGE_CHARS_MAX$}",
         output.status
     )))
 }

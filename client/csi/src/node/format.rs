@@ -67,7 +67,7 @@ pub(super) fn format(
     }
     volume
         .guard
-        .waits_for(format!("the writes that format {}", device.path.display()));
+        .waits_for(format!("the formatting of {} to finish", device.path.display()));
     let what = format!("format `{}`", device.name);
     let file = File::options()
         .write(true)
@@ -97,8 +97,8 @@ fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Ima
     volume.guard.waits_for("memory for mkfs");
     let _place = volume.runtime.block_on(PLACES.acquire());
     let file = rustix::fs::memfd_create("mkfs", MemfdFlags::CLOEXEC).map(File::from);
-    let file = file.map_err(internal_error("make a file for mkfs"))?;
-    file.set_len(size).map_err(internal_error("make a file for mkfs"))?;
+    let file = file.map_err(internal_error("create a temporary file for mkfs"))?;
+    file.set_len(size).map_err(internal_error("create a temporary file for mkfs"))?;
     let (tool, options, if_large) = match file_system {
         FileSystem::Ext4 => (
             "mke2fs",
@@ -113,7 +113,7 @@ fn make_image(volume: &Volume, size: u64, file_system: FileSystem) -> Result<Ima
         command.args(if_large.split(' '));
     }
     run(&volume.guard, &file, command.arg("/proc/self/fd/0"))?;
-    read_image(&file).map_err(internal_error(format!("read what {tool} has written")))
+    read_image(&file).map_err(internal_error(format!("read the file system image created by {tool}")))
 }
 
 fn read_image(file: &File) -> io::Result<Image> {
@@ -123,7 +123,7 @@ fn read_image(file: &File) -> io::Result<Image> {
     loop {
         offset = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Err(Errno::NXIO) if matches!(image.first(), Some((0, _))) => return Ok(image),
-            Err(Errno::NXIO) => return Err(io::Error::other("there is no superblock")),
+            Err(Errno::NXIO) => return Err(io::Error::other("no superblock found")),
             found => found?,
         };
         file.read_exact_at(&mut block, offset)?;

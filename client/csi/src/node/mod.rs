@@ -126,7 +126,7 @@ impl node_server::Node for Node {
         let capability = capability(request.volume_capability.as_ref())?;
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition(
-                "the request lacks `staging_target_path`: stage the volume first",
+                "`staging_target_path` is missing from the request: stage the volume first",
             ));
         }
         let staging = absolute("staging_target_path", &request.staging_target_path)?;

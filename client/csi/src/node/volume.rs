@@ -112,7 +112,7 @@ impl Volume {
                 None => fs::File::options().create(true).append(true).open(target).map(drop),
             };
             made.and_then(|()| options.bind(&source, target))
-                .map_err(internal_error(format!("publish at {}", target.display())))
+                .map_err(internal_error(format!("publish the volume at {}", target.display())))
         }))
     }
 
@@ -121,7 +121,7 @@ impl Volume {
             let removed = target.symlink_metadata().and_then(|it| match it.is_dir() {
                 true => fs::remove_dir(target),
                 false if it.len() == 0 => fs::remove_file(target),
-                false => Err(std::io::Error::other("it is not empty")),
+                false => Err(std::io::Error::other("the path is not empty")),
             });
             if let Some(error) = removed.err().filter(|it| it.kind() != ErrorKind::NotFound) {
                 return Err(internal_error(format!("remove {}", target.display()))(error));
@@ -140,7 +140,7 @@ impl Volume {
         let name = &device.name;
         let capacity_bytes = device.size.cast_signed();
         if capacity_bytes < range.required_bytes || (1..capacity_bytes).contains(&range.limit_bytes) {
-            let why = "only the controller expands a volume, and none shrinks";
+            let why = "a volume must be expanded by the controller first, and can't be shrunk";
             return Err(Status::out_of_range(format!(
                 "the device of `{name}` has {capacity_bytes} bytes: {why}"
             )));
@@ -148,7 +148,8 @@ impl Volume {
         if entry.file_system.is_some() {
             let table = Table::read()?;
             let Some(writable) = table.of(&device.path).find(|it| !it.is_read_only) else {
-                let why = format!("`{name}` is staged read-only: its file system grows when it is staged for writing");
+                let why = format!("volume `{name}` is staged read-only: its file system will be expanded when it is \
+                     next staged read-write");
                 return Err(Status::failed_precondition(why));
             };
             file_system::grow(&self.guard, writable)?;
@@ -159,13 +160,13 @@ impl Volume {
     pub(super) fn statistics(&self, path: &Path) -> Result<NodeGetVolumeStatsResponse, Status> {
         let (entry, size, trouble) = match self.find(path)? {
             MountState::Unmounted | MountState::Foreign(_) => return Err(self.not_at(path)),
-            MountState::Orphan(entry) => (entry, 0, Some("the device was removed. Replace the pod".into())),
+            MountState::Orphan(entry) => (entry, 0, Some("the block device was removed. Recreate the pod".into())),
             MountState::ThisVolume(entry, device) => {
                 let trouble = match device.state {
-                    State::Waiting => Some(format!("I/O waits: {}", device.reason)),
-                    State::Lost => Some(format!("the device is lost: {}. Replace the pod", device.reason)),
+                    State::Waiting => Some(format!("I/O is blocked: {}", device.reason)),
+                    State::Lost => Some(format!("the block device has failed permanently: {}. Recreate the pod", device.reason)),
                     _ if self.is_alive(&entry, &device) => None,
-                    _ => Some("the file system has failed: see the kernel's log. Replace the pod".into()),
+                    _ => Some("the file system has failed: see the kernel log. Recreate the pod".into()),
                 };
                 (entry, device.size, trouble)
             }
@@ -188,7 +189,7 @@ impl Volume {
         };
         let volume_condition = Some(VolumeCondition {
             abnormal: trouble.is_some(),
-            message: trouble.unwrap_or_else(|| "the device serves".into()),
+            message: trouble.unwrap_or_else(|| "the block device is serving I/O".into()),
         });
         Ok(NodeGetVolumeStatsResponse {
             usage,
@@ -207,7 +208,7 @@ impl Volume {
             MountState::ThisVolume(entry, device) => {
                 // Old pods keep the failed file system. Retire its device so that it can never write alongside the new
                 // mount.
-                self.call_export("to retire the device", block::retire(&self.export_dir, &device.path))
+                self.call_export("to disable the old device", block::retire(&self.export_dir, &device.path))
                     .map_err(refusal)?;
                 entry.unmount(UnmountFlags::DETACH)?;
             }
@@ -220,8 +221,8 @@ impl Volume {
         self.guard.waits_for(format!("the kernel to mount {}", path.display()));
         options.mount(path, staging, file_system).map_err(|error| {
             let hint = match error.kind() {
-                ErrorKind::ReadOnlyFilesystem => "Its journal needs a replay: mount it once with a mode that writes",
-                _ => "Check the mount options, and the kernel's log",
+                ErrorKind::ReadOnlyFilesystem => "The journal must be replayed: mount the volume once with a read-write access mode",
+                _ => "Check the mount options and the kernel log",
             };
             Status::failed_precondition(format!(
                 "can't mount `{name}` as {}: {error}. {hint}",
@@ -239,7 +240,7 @@ impl Volume {
         if !entry.is_read_only
             && let Err(status) = file_system::grow(&self.guard, entry)
         {
-            tracing::warn!("the file system of `{}` keeps its size: {}", self.id, status.message());
+            tracing::warn!("can't expand the file system of volume `{}`: {}", self.id, status.message());
         }
     }
 
@@ -253,7 +254,7 @@ impl Volume {
     ) -> Result<PathBuf, Status> {
         let mut family = None;
         if mode == Mode::MultiNodeMultiWriter && !is_read_only {
-            self.guard.waits_for("the API server of Kubernetes");
+            self.guard.waits_for("the Kubernetes API server");
             family = self.runtime.block_on(family::of_pod(context))?;
         }
         Ok(self.attach(RAW, is_read_only, family)?.device.path)
@@ -279,7 +280,7 @@ impl Volume {
         let other = other.path.display();
         let mode = mode.as_str_name();
         Err(Status::failed_precondition(format!(
-            "the volume is in use at {other}, and {mode} allows one user"
+            "the volume is already in use at {other}, and access mode {mode} allows only one user"
         )))
     }
 
@@ -293,7 +294,7 @@ impl Volume {
             MountState::Foreign(entry) if entry.file_system.is_some() || !self.is_of_driver(&entry) => Ok(false),
             MountState::ThisVolume(entry, _) | MountState::Orphan(entry) | MountState::Foreign(entry) => {
                 self.guard.waits_for(format!(
-                    "the last writes to {}: see `cairn attach --list`",
+                    "pending writes to {} to complete: see `cairn attach --list`",
                     entry.device.display()
                 ));
                 entry.unmount(UnmountFlags::empty()).map(|()| true)
@@ -309,7 +310,7 @@ impl Volume {
             return result;
         };
         tracing::warn!(
-            "a device of `{}` stays until the next call: {}",
+            "can't remove an unused block device of volume `{}`, will retry on the next CSI call: {}",
             self.id,
             left.message()
         );
@@ -342,7 +343,7 @@ impl Volume {
             family,
             ..AttachRequest::new(disk)
         };
-        let what = "to get the volume from the metadata servers and the storage nodes";
+        let what = "to open the volume on the metadata servers and storage nodes";
         self.call_export(what, block::attach(&self.export_dir, &request))
             .map_err(refusal)
     }
@@ -421,7 +422,7 @@ fn occupied(entry: &Entry) -> Status {
     let kind = entry.file_system.map_or("", |it| it.name());
     let mount = format!("{access} {kind}");
     Status::already_exists(format!(
-        "{path} has {device} ({}), which does not fit the request",
+        "{device} is already mounted at {path} ({}), which does not match the request",
         mount.trim()
     ))
 }
@@ -432,6 +433,6 @@ fn refusal(error: AttachError) -> Status {
         AttachError::NotFound(_) | AttachError::NotAttached => Status::not_found(message),
         AttachError::Held(_) | AttachError::InUse(_) | AttachError::Refused(_) => Status::failed_precondition(message),
         AttachError::Unavailable(_) => Status::unavailable(message),
-        AttachError::NoExport(_) => Status::unavailable(format!("{message}: see the log of this node's export")),
+        AttachError::NoExport(_) => Status::unavailable(format!("{message}: see the log of the export process on this node")),
     }
 }

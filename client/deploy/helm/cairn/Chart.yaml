@@ -1,6 +1,6 @@
 apiVersion: v2
 name: cairn
-description: Volumes of a Cairn cluster for pods and KubeVirt's VMs
+description: CSI driver that provides Cairn volumes to pods and KubeVirt VMs
 type: application
 version: 0.1.0
 appVersion: 0.1.0

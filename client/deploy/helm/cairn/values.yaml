@@ -1,21 +1,21 @@
-# The image that `build-packages --only csi` makes, in your registry. Required.
+# The image built by `build-packages --only csi`, in your registry. Required.
 image: ""
 imagePullSecrets: []
 
-# For Cairn's containers, such as {name: CAIRN_LOG, value: debug}.
+# Environment variables for the Cairn containers, such as {name: CAIRN_LOG, value: debug}.
 env: []
 
 # The kubelet's --root-dir.
 kubeletDir: /var/lib/kubelet
 
-# For encrypted volumes: the secret that has an entry NAME.kek for each key.
+# For encrypted volumes: the Secret that contains an entry NAME.kek for each key-encryption key.
 keysSecret: ""
 
 controller:
-  # Its entry `credential` has the role `provisioner`.
+  # The Secret whose entry `credential` is a credential with the role `provisioner`.
   secret: cairn-controller
   replicas: 2
-  # They need the snapshot controller of Kubernetes, and its custom resources.
+  # Snapshots and group snapshots require the Kubernetes snapshot controller and its CRDs.
   snapshots: false
   groupSnapshots: false
   nodeSelector: {}
@@ -24,28 +24,28 @@ controller:
     requests: {cpu: 10m, memory: 64Mi}
 
 node:
-  # How the export makes devices. `loop` is only for tests: it survives no restart.
+  # The type of block device that the export creates. `loop` is only for tests: it does not survive a restart.
   block: nbd
   nodeSelector: {}
   resources:
     requests: {cpu: 10m, memory: 64Mi}
 
 export:
-  # Switch it off if each host runs the service cairn-block.
+  # Disable this if every host runs the cairn-block service.
   enabled: true
   dir: /run/cairn-block
-  # Its entry `credential` has the role `hypervisor`.
+  # The Secret whose entry `credential` is a credential with the role `hypervisor`.
   secret: cairn-export
-  # By default `image`.
+  # Defaults to the top-level `image`.
   image: ""
-  # Beside that of `node`.
+  # Applies in addition to `node.nodeSelector`.
   nodeSelector: {}
-  # Set no limits: all disks of the node wait while the export is throttled or restarts.
+  # Do not set limits: I/O on all disks of the node stalls while the export is throttled or restarting.
   resources:
     requests: {cpu: 250m, memory: 512Mi}
 
 storageClass:
-  # Without a name the chart makes no class.
+  # If the name is empty, the chart creates no StorageClass.
   name: cairn
   default: false
   fsType: ext4

@@ -30,7 +30,7 @@ use crate::takeover::{Client, Disk, Registration};
 
 /// Tag of an operation that the export submits itself, as opposed to a request from the kernel.
 const OWN_TAG: Tag = Tag(usize::MAX);
-const WAITS_FOR_META: &str = "the metadata servers have not answered yet";
+const WAITS_FOR_META: &str = "waiting for a response from the metadata servers";
 
 type Reply = oneshot::Sender<Result<VolumeReply, VolumeError>>;
 
@@ -411,7 +411,7 @@ impl Connection {
             link.is_broken = link.drive(cx, self.stage, may_read).is_err();
             cx.hold(link.transmission.held_bytes());
             if link.is_removed {
-                self.fail("it is detached".to_string());
+                self.fail("the block device was detached".to_string());
             }
         }
         // Accept a new socket only after all operations of the old one have finished. Otherwise:

@@ -56,7 +56,9 @@ pub async fn list(dir: &Path) -> Result<Vec<Device>, AttachError> {
     send(dir, BlockRequest::List).await.or_else(|error| {
         let records = RecordDir::of(dir).load().map_err(|_| error)?;
         let kept = records.into_iter().filter(|it| it.has_device());
-        Ok(kept.map(|it| it.unserved_device("no export answers")).collect())
+        Ok(kept
+            .map(|it| it.unserved_device("the export process is not responding"))
+            .collect())
     })
 }
 
@@ -135,5 +137,9 @@ async fn run_detached(device: &Device, work: fn(&Device) -> Result<(), AttachErr
     let (reply, result) = oneshot::channel();
     std::thread::Builder::new().spawn(move || reply.send(work(&device)))?;
     let result = timeout(BLOCK_STEP_DEADLINE, result).await.ok().and_then(Result::ok);
-    result.unwrap_or_else(|| Err(AttachError::InUse("requests of it wait".to_string())))
+    result.unwrap_or_else(|| {
+        Err(AttachError::InUse(
+            "the block device still has pending I/O requests".to_string(),
+        ))
+    })
 }

@@ -60,13 +60,16 @@ impl Devices {
         for Record { device, .. } in found.iter().filter(|it| it.has_device()) {
             let why = match device.cluster == devices.cluster {
                 false => "belongs to another cluster",
-                true if devices.export.config.read_only && !device.read_only => "is not read-only",
+                true if devices.export.config.read_only && !device.read_only => {
+                    "is writable, but the export is now read-only"
+                }
                 true => continue,
             };
             let path = device.path.display();
             let dir = quote_path(dir);
             return Err(io::Error::other(format!(
-                "{path} {why}: start the export as before, or run `cairn detach {path} --force --dir {dir}`"
+                "block device {path} {why}: start the export with its previous settings, or run `cairn detach {path} \
+                 --force --dir {dir}`"
             )));
         }
         counter!("cairn_export_block_reconnects_total").increment(0);
@@ -112,9 +115,15 @@ impl Devices {
             if device.state == State::Lost {
                 keeper.handle.send(Command::Fail(device.reason.clone()));
             } else if parcel.as_ref().is_some_and(|it| it.state.is_refused) {
-                keeper.handle.send(Command::Fail("it has lost its disk".to_string()));
+                keeper.handle.send(Command::Fail(
+                    "the block device has lost access to its volume".to_string(),
+                ));
             } else if record.has_device() && (device.driver == Driver::Nbd || parcel.is_some()) {
-                tracing::info!(volume = device.name, "taking up {}", device.path.display());
+                tracing::info!(
+                    volume = device.name,
+                    "resuming I/O on existing block device {}",
+                    device.path.display()
+                );
                 keeper.handle.send(Command::Open(
                     device.name.clone(),
                     record.lookup(),
@@ -141,7 +150,7 @@ impl Devices {
         }
         match self.reload_records() {
             Ok(()) => self.adopt(|_| true, &BTreeMap::new(), Vec::new()),
-            Err(error) => tracing::error!("block devices wait until the export is restarted: {error}"),
+            Err(error) => tracing::error!("I/O on block devices is blocked until the export is restarted: {error}"),
         }
     }
 
@@ -181,7 +190,7 @@ impl Devices {
             BlockRequest::Grow(guest) => json!(self.grow(&*find(&guest)?).await?),
             BlockRequest::Retire(guest) => {
                 let keeper = find(&guest)?;
-                keeper.retire("it has made way for another device").await?;
+                keeper.retire("the block device was replaced by another one").await?;
                 json!(keeper.device())
             }
             BlockRequest::Remove(guest) => {
@@ -210,7 +219,7 @@ impl Devices {
             }
         }
         if self.table().by_guest.len() >= BLOCK_DEVICES_MAX {
-            let why = format!("this export has {BLOCK_DEVICES_MAX} block devices: detach some");
+            let why = format!("this export has reached its limit of {BLOCK_DEVICES_MAX} block devices: detach some");
             return Err(AttachError::Refused(why));
         }
         let keeper = self.new_supervisor(handle, record);
@@ -225,7 +234,11 @@ impl Devices {
             Ok((hangup, has_data)) => {
                 let device = keeper.device();
                 let is_new = true;
-                tracing::info!(volume = device.name, "attached as {}", device.path.display());
+                tracing::info!(
+                    volume = device.name,
+                    "volume attached as block device {}",
+                    device.path.display()
+                );
                 self.supervise(keeper.clone(), Some(hangup));
                 // If the caller has disconnected, no program would know about the device, and it would hold the volume
                 // forever.
@@ -252,7 +265,7 @@ impl Devices {
     async fn check(&self, request: &AttachRequest) -> Result<(String, Lookup), AttachError> {
         let is_bad = |family: &String| family.is_empty() || family.len() > BLOCK_LABEL_BYTES_MAX;
         if request.label.len() > BLOCK_LABEL_BYTES_MAX || request.family.as_ref().is_some_and(is_bad) {
-            let why = format!("a family or a label has 1 to {BLOCK_LABEL_BYTES_MAX} bytes");
+            let why = format!("a block device's `family` and `label` must be 1 to {BLOCK_LABEL_BYTES_MAX} bytes long");
             return Err(AttachError::Refused(why));
         }
         let driver = request.driver;
@@ -264,7 +277,7 @@ impl Devices {
                 Ok((name.clone(), Lookup::Name))
             }
             Disk::Id { cluster, .. } if *cluster != self.cluster => Err(AttachError::NotFound(format!(
-                "the volume is of cluster {cluster}, and this export serves {}",
+                "the volume belongs to cluster {cluster}, but this export serves cluster {}",
                 self.cluster
             ))),
             Disk::Id { volume, .. } => Ok((format!("with id {volume}"), Lookup::LiveId(VolumeId(*volume)))),
@@ -289,7 +302,7 @@ impl Devices {
         let size = self.open(device.name, lookup).await?.0.status().size;
         if device.driver == Driver::Loop && size > device.size {
             return Err(AttachError::Refused(
-                "a loop device can't grow: attach it anew".to_string(),
+                "a loop device can't be resized: detach the volume and attach it again".to_string(),
             ));
         }
         keeper.grow_to(size).await?;

@@ -151,7 +151,8 @@ impl FromStr for Driver {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Driver, String> {
-        serde_json::from_value(text.into()).map_err(|_| "write nbd, or loop for a test".to_string())
+        serde_json::from_value(text.into())
+            .map_err(|_| "unknown block device driver: use nbd (or loop, for tests only)".to_string())
     }
 }
 

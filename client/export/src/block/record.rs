@@ -76,7 +76,7 @@ impl RecordDir {
                     record.device.path = paths.remove(&record.device.guest).unwrap_or_default();
                     records.push(record);
                 }
-                _ => tracing::warn!("{} is no record of a block device: remove it", file.display()),
+                _ => tracing::warn!("{} is not a valid block device state file: remove it", file.display()),
             }
         }
         Ok(records)

@@ -180,7 +180,11 @@ impl Supervisor {
         self.handle.send(Command::Fail(why.to_string()));
         self.update_record(|Record { device, .. }| {
             if device.state != State::Lost {
-                tracing::warn!(volume = device.name, "{} is lost: {why}", device.path.display());
+                tracing::warn!(
+                    volume = device.name,
+                    "block device {} is no longer usable: {why}",
+                    device.path.display()
+                );
                 (device.state, device.reason) = (State::Lost, why.to_string());
             }
         })
@@ -203,7 +207,8 @@ impl Supervisor {
         // Ignore errors: a full file system must not prevent the removal.
         let _ = self.update_record(|record| record.is_removed = true);
         // Fail the requests first, because the kernel cannot disconnect while its socket buffer is full.
-        self.handle.send(Command::Fail("it is detached".to_string()));
+        self.handle
+            .send(Command::Fail("the block device was detached".to_string()));
         self.in_kernel(kernel::remove).await?;
         self.release_volume().await;
         self.records.remove(&self.record());
@@ -250,7 +255,8 @@ impl Supervisor {
         let mut exists = self.record().has_device();
         if exists && hangup.is_none() && device.driver == Driver::Loop {
             exists = kernel::is_ours(&device)?;
-            self.retire("a loop device does not outlive its export").await?;
+            self.retire("the export was restarted, and loop devices do not survive a restart")
+                .await?;
         } else if exists && hangup.is_none() && device.state != State::Waiting {
             let (socket, next) = self.serve_socket()?;
             *hangup = Some(next);
@@ -301,5 +307,5 @@ pub(super) async fn wait(handle: &Handle, is_met: impl Fn(&Status) -> bool) -> R
 
 fn unavailable(handle: &Handle) -> AttachError {
     let reason = Some(handle.status().reason).filter(|it| !it.is_empty());
-    AttachError::Unavailable(reason.unwrap_or_else(|| "the volume's storage nodes have not answered yet".to_string()))
+    AttachError::Unavailable(reason.unwrap_or_else(|| "the volume's storage nodes have not responded yet".to_string()))
 }

@@ -77,15 +77,18 @@ impl Freeze {
                 })))
             };
             let held = match order.resumes {
-                true => Err(io::Error::other("the export has restarted meanwhile")),
+                true => Err(io::Error::other("the export restarted during the file system freeze")),
                 false => tokio::select! {
                     held = hold_frozen(&export, &guest, &thaw, || say(false, None)) => held,
-                    () = sender.closed() => Err(io::Error::other("the leader has given up")),
+                    () = sender.closed() => Err(io::Error::other("the metadata leader cancelled the freeze")),
                 },
             };
             if let Err(why) = &held {
                 export.freeze_failures.increment(1);
-                tracing::warn!("{} is not frozen for its snapshot: {why}", guest.description);
+                tracing::warn!(
+                    "can't freeze the file systems of {} for a snapshot: {why}",
+                    guest.description
+                );
             }
             say(held.is_ok(), held.err().map(|why| why.to_string()));
         });
@@ -97,16 +100,21 @@ impl Freeze {
 /// frozen for that entire interval.
 async fn hold_frozen(export: &ExportState, guest: &Guest, thaw: &Notify, frozen: impl FnOnce()) -> io::Result<()> {
     let libvirt = export.config.libvirt.as_ref();
-    let libvirt = libvirt.ok_or_else(|| io::Error::other("its host lacks `libvirt = true` under [export]"))?;
+    let libvirt =
+        libvirt.ok_or_else(|| io::Error::other("`libvirt = true` is not set under [export] on the guest's host"))?;
     let process = guest.process.filter(|process| !has_guest_ended(guest.name, *process));
-    let process = process.ok_or_else(|| io::Error::other("the guest has ended"))?;
+    let process = process.ok_or_else(|| io::Error::other("the guest's process has exited"))?;
     let stream = UnixStream::connect(&libvirt.helper_socket).await;
-    let mut stream =
-        stream.map_err(|error| io::Error::other(format!("start cairn-libvirt.socket on its host: {error}")))?;
+    let mut stream = stream.map_err(|error| {
+        io::Error::other(format!(
+            "can't connect to the libvirt helper ({error}): start cairn-libvirt.socket on the guest's host"
+        ))
+    })?;
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(CONTROL_BYTES_MAX)).lines();
-    let failure =
-        |line: Option<String>| io::Error::other(line.unwrap_or_else(|| "cairn-libvirt has ended".to_string()));
+    let failure = |line: Option<String>| {
+        io::Error::other(line.unwrap_or_else(|| "the cairn-libvirt helper exited unexpectedly".to_string()))
+    };
     let expect = |word: &str, line: Option<String>| match line.as_deref() == Some(word) {
         true => Ok(()),
         false => Err(failure(line)),

@@ -80,7 +80,7 @@ async fn report(export: &Arc<ExportState>, meta: MetaClient, id: ExportId) {
                     offer(export, name).await;
                 }
             }
-            Err(error) => tracing::debug!(%error, "can't report the guests"),
+            Err(error) => tracing::debug!(%error, "can't report the connected guests to the metadata servers"),
         }
         let (busy, idle) = GUEST_REPORT_PAUSE;
         sleep(busy).await;

@@ -25,10 +25,14 @@ pub(super) async fn run(export: &ExportState) {
         while let Some((socket, link)) = export.roster.next_broken_link() {
             let result = timeout(RECONNECT_DEADLINE, reconnect(export, &socket, link)).await;
             match result.unwrap_or_else(|late| Err(late.into())) {
-                Ok(true) => tracing::info!(socket, "libvirt connects the disk again"),
+                Ok(true) => tracing::info!(socket, "libvirt is reconnecting the VM's disk"),
                 Ok(false) => export.roster.forget_link(&socket, link),
                 Err(error) => {
-                    tracing::warn!(socket, %error, "a disk may be disconnected: see `journalctl -t cairn-libvirt`")
+                    tracing::warn!(
+                        socket, %error,
+                        "can't reconnect a VM's disk through libvirt, so it may be disconnected: see `journalctl -t \
+                         cairn-libvirt`"
+                    )
                 }
             }
         }

@@ -211,7 +211,8 @@ impl Roster {
         }
         match state.sizes.iter().find(|(name, _)| name == disk) {
             None if silence >= START_REFUSED_AFTER => Err(
-                "the metadata servers do not answer, and this host has never served the disk: see `cairn status`"
+                "the metadata servers are unreachable, and this host has not served the volume before: see `cairn \
+                 status`"
                     .to_string(),
             ),
             known => Ok(known.map(|(_, bytes)| *bytes)),
@@ -282,7 +283,10 @@ impl Roster {
             .iter()
             .map(|((volume, name), (process, _))| format!("guest {} {name} {process}\n", volume.0));
         if let Err(error) = replace(&file, &String::from_iter(sizes.chain(guests).chain(links))) {
-            tracing::warn!(%error, "can't write {}: hot-plugged disks may not outlast a restart", file.display());
+            tracing::warn!(
+                %error,
+                "can't write {}: hot-plugged disks may not reconnect after the export restarts", file.display()
+            );
         }
     }
 }

@@ -42,7 +42,7 @@ impl Acceptor {
                     if let Ok(connection) = Connection::new(self.export.clone(), stream, cx.now())
                         && let Err(error) = cx.add(connection)
                     {
-                        tracing::warn!(%error, "an NBD connection can't be watched");
+                        tracing::warn!(%error, "can't register a new NBD connection for polling");
                     }
                 }
                 Ok(None) => return Flow::Wait,

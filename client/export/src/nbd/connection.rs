@@ -92,11 +92,11 @@ enum EndReason {
     Closed(CloseReason),
     #[error("the connection was lost: {0}")]
     Io(#[from] io::Error),
-    #[error("the client said nothing for {} s", HANDSHAKE_IDLE.as_secs())]
+    #[error("NBD handshake timed out: the client sent nothing for {} s", HANDSHAKE_IDLE.as_secs())]
     TimedOut,
     /// A newer connection has taken ownership of the volume. This one is closed so that its delayed writes cannot
     /// overwrite newer data (rule D4).
-    #[error("a newer connection has got the volume: the client must connect again")]
+    #[error("a newer connection has taken over the volume: the client must reconnect")]
     Superseded,
     #[error("this server is shutting down")]
     Shutdown,
@@ -210,7 +210,9 @@ impl Connection {
             Event::Described(result) => self.handle_lookup(cx, self.registration.filter_lookup(cx, result)),
             Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(EndReason::Full)?),
             Event::Message(message) if message.is::<EvictionNotice>() => {
-                return Err(EndReason::Unauthenticated("a newer connection took its place"));
+                return Err(EndReason::Unauthenticated(
+                    "the unauthenticated connection was dropped to free a slot for a newer one",
+                ));
             }
             Event::Message(message) if message.is::<VolumeArrived>() && self.describe_at.is_some() => {
                 self.describe_at = None;
@@ -239,7 +241,7 @@ impl Connection {
     fn check_deadline(&self, now: Time) -> Result<(), EndReason> {
         match self.stage {
             Stage::Handshake(_) if now >= self.deadline => Err(match self.is_unauthenticated() {
-                true => EndReason::Unauthenticated("its time is over"),
+                true => EndReason::Unauthenticated("authentication timed out"),
                 false => EndReason::TimedOut,
             }),
             _ => Ok(()),
@@ -417,12 +419,12 @@ impl Connection {
         match over {
             _ if self.was_refused => {}
             _ if self.is_unauthenticated() => {
-                self.record_refusal(cx, &format_args!("it showed no certificate: {over}"))
+                self.record_refusal(cx, &format_args!("the client presented no certificate: {over}"))
             }
             EndReason::Closed(CloseReason::Finished) | EndReason::Shutdown => {
-                tracing::debug!(export, %from, "an NBD connection ended: {over}");
+                tracing::debug!(export, %from, "NBD connection ended: {over}");
             }
-            _ if cx.may_log() => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
+            _ if cx.may_log() => tracing::warn!(export, %from, "NBD connection closed: {over}"),
             _ => {}
         }
         if self.has_sent_disc(cx.calls()) {

@@ -50,12 +50,14 @@ impl ConnectionSlots {
         let own = self.of(client).count();
         if all + own >= total {
             return Err(format!(
-                "this client has {own} of the export's {all} connections already: close some, or raise \
+                "too many connections: this client already uses {own} of the export's {all}; close some, or raise \
                  `nbd_connections` under [export]"
             ));
         }
         if matches!(client, Client::Certificate(_)) && own >= CONNECTIONS_PER_KEY_MAX {
-            return Err(format!("this certificate has {own} connections already: close some"));
+            return Err(format!(
+                "too many connections: {own} are already open with this certificate; close some"
+            ));
         }
         let handshakes = self
             .of(client)
@@ -63,7 +65,8 @@ impl ConnectionSlots {
             .count();
         if process.is_some() && handshakes >= HANDSHAKES_PER_PROCESS_MAX {
             return Err(format!(
-                "this process has {HANDSHAKES_PER_PROCESS_MAX} connections without a volume already: close some"
+                "too many connections: this process already has {HANDSHAKES_PER_PROCESS_MAX} that are still in the \
+                 NBD handshake; close some"
             ));
         }
         let disk = None;
@@ -81,13 +84,13 @@ impl ConnectionSlots {
         let is_rival = |it: &&ConnectionSlot| it.disk == Some(disk) && (!is_read_only || it.process == process);
         if self.of(client).filter(is_rival).count() >= CONNECTIONS_PER_VOLUME_MAX {
             return Err(format!(
-                "this client has {CONNECTIONS_PER_VOLUME_MAX} connections to this volume already: close some"
+                "too many connections: this client already has {CONNECTIONS_PER_VOLUME_MAX} to this volume; close some"
             ));
         }
         let disks = self.of(client).filter_map(|it| it.disk).chain([disk]);
         if BTreeSet::from_iter(disks.filter(|disk| disk.1.is_some())).len() > SNAPSHOTS_PER_CLIENT_MAX {
             return Err(format!(
-                "this client has {SNAPSHOTS_PER_CLIENT_MAX} snapshots open already: close some"
+                "too many open snapshots: this client already has {SNAPSHOTS_PER_CLIENT_MAX}; close some"
             ));
         }
         self.0[key].disk = Some(disk);

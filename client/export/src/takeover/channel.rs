@@ -29,7 +29,7 @@ impl Channel {
         match (cairn_wire::local::peer_user(&self.0)?, geteuid().as_raw()) {
             (peer, own) if peer == own => Ok(()),
             (peer, own) => Err(io::Error::other(format!(
-                "the other process runs as user {peer}, and this one as user {own}: start both as the same user"
+                "the other export process runs as user {peer}, and this one as user {own}: start both as the same user"
             ))),
         }
     }
@@ -65,7 +65,9 @@ impl Channel {
         self.fill(&mut length, &mut file).await?;
         let length = u32::from_le_bytes(length) as usize;
         if length > TAKEOVER_MESSAGE_BYTES_MAX {
-            return Err(io::Error::other(format!("a message of {length} bytes is too long")));
+            return Err(io::Error::other(format!(
+                "a takeover message from the other export process is too long ({length} bytes)"
+            )));
         }
         let mut body = vec![0; length];
         self.fill(&mut body, &mut file).await?;
@@ -88,7 +90,7 @@ impl Channel {
                 Ok(count)
             };
             match self.0.async_io(Interest::READABLE, read).await? {
-                0 => return Err(io::Error::other("the other process has ended")),
+                0 => return Err(io::Error::other("the other export process exited during the takeover")),
                 count => filled += count,
             }
         }
@@ -137,5 +139,5 @@ impl Channel {
 }
 
 pub(super) fn out_of_order() -> io::Error {
-    io::Error::other("a message is out of order")
+    io::Error::other("unexpected message from the other export process during the takeover")
 }

@@ -97,7 +97,7 @@ impl Predecessor {
     /// Handles `Listener` and `Prepare` messages, and returns the first message of another kind.
     async fn next_step(&mut self) -> io::Result<Message> {
         loop {
-            let unresponsive = |_| io::Error::other("the running export does not answer");
+            let unresponsive = |_| io::Error::other("the running export process is not responding");
             let response = match timeout(TAKEOVER_RESPONSE_DEADLINE, self.channel.receive())
                 .await
                 .map_err(unresponsive)??
@@ -141,7 +141,7 @@ impl Predecessor {
             response = match self.channel.receive().await? {
                 (Message::Prepare(disks), _) => self.prepare(disks).await,
                 (Message::Connection(state), _) if matches!(state.client, Client::Block(_)) && devices.is_none() => {
-                    Err("the new process makes no block devices".to_string())
+                    Err("block devices are not enabled in the new export process".to_string())
                 }
                 (Message::Connection(state), file) => self
                     .check_passed_socket(file)
@@ -161,7 +161,7 @@ impl Predecessor {
     /// has too many open files.
     fn check_passed_socket(&self, file: Option<OwnedFd>) -> Result<OwnedFd, String> {
         let file = file.filter(|_| self.listeners.len() + self.connections.len() < TAKEOVER_FILES_MAX);
-        file.ok_or_else(|| "the new process has too many open files".to_string())
+        file.ok_or_else(|| "the new export process has too many open files".to_string())
     }
 
     /// Looks up `disks` and fetches their keys, so that everything slow or fallible happens before connections are
@@ -170,10 +170,12 @@ impl Predecessor {
         self.connections.clear();
         self.prepared.clear();
         for disk in disks {
-            let refusal = |why: String| format!("the new process can't serve `{}`: {why}", disk.name);
+            let refusal = |why: String| format!("the new export process can't serve `{}`: {why}", disk.name);
             self.export.check_serves(&disk.name).map_err(refusal)?;
             if self.export.config.read_only && !disk.read_only {
-                return Err(refusal("it is read-only".to_string()));
+                return Err(refusal(
+                    "the volume is open for writing, but the new export is read-only".to_string(),
+                ));
             }
             let (reply, response) = oneshot::channel();
             self.send(Job::Describe(Describer(disk.clone(), Some(reply))));
@@ -237,7 +239,7 @@ impl Frontend for Spawner {
             _ => Ok(()),
         };
         if let Err(error) = started {
-            tracing::warn!("a connection of the old process is closed: {error}");
+            tracing::warn!("closing a client connection inherited from the old export process: {error}");
         }
         Flow::Wait
     }

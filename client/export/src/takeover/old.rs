@@ -48,7 +48,7 @@ impl TakeoverSender {
                 let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.respond(Err(error.to_string()))).await;
             }
             self.resume_serving().await;
-            tracing::warn!("a take-over has failed, and this process serves on: {error}");
+            tracing::warn!("takeover by a new export process failed; this process continues to serve I/O: {error}");
         }
     }
 
@@ -65,7 +65,8 @@ impl TakeoverSender {
         loop {
             let channel = self.accept().await;
             let _ = timeout(TAKEOVER_STEP_DEADLINE, channel.receive()).await;
-            let why = "another take-over has not ended: the export's log says what it waits for";
+            let why =
+                "another takeover of this export is still in progress: the export's log shows what it is waiting for";
             let _ = channel.respond(Err(why.to_string())).await;
         }
     }
@@ -94,7 +95,7 @@ impl TakeoverSender {
                     let pause = TAKEOVER_AGAIN.as_secs();
                     tracing::warn!(
                         volume = name,
-                        "the old process keeps the volume for {pause} s more: {why}"
+                        "can't hand the volume over to the new export process yet; retrying in {pause} s: {why}"
                     );
                     kept.insert(volume, disks);
                 }
@@ -114,13 +115,13 @@ impl TakeoverSender {
         };
         let Some(version) = VERSIONS.rev().find(|it| versions.contains(it)) else {
             return Err(io::Error::other(format!(
-                "the running program speaks versions {VERSIONS:?} of the take-over, and the new one {versions:?}: \
-                 skip no release, or restart the export"
+                "incompatible takeover protocol: the running export supports versions {VERSIONS:?}, the new one \
+                 {versions:?}; upgrade one release at a time, or restart the export"
             )));
         };
         if cluster != self.cluster {
             let why = format!(
-                "the running export serves another cluster, {}: check the credential",
+                "the running export serves a different cluster ({}): check the credential",
                 self.cluster
             );
             return Err(io::Error::other(why));
@@ -139,7 +140,7 @@ impl TakeoverSender {
                 devices.begin_shutdown().await;
             }
         };
-        let busy = |_| io::Error::other("an attach, a detach or a resize has not ended: try again");
+        let busy = |_| io::Error::other("an attach, detach or resize is still in progress: try again");
         timeout(CONTROL_DEADLINE, calls_end).await.map_err(busy)?;
         send_listeners(channel, &vhost::pass_sockets(export).await?).await?;
         let handshakes_end = async {
@@ -165,7 +166,7 @@ impl TakeoverSender {
             return Ok(Err(why));
         }
         let deadline = Instant::now() + TAKEOVER_PAUSE_MAX;
-        let late = || "its open requests have not ended in time".to_string();
+        let late = || "the volume's in-flight requests did not complete in time".to_string();
         let parcels = timeout_at(deadline, group.pause())
             .await
             .unwrap_or_else(|_| Err(late()));

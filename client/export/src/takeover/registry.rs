@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Client, Connection, Disk};
 
-const HAS_READER: &str = "a program reads it beside its guest";
+const HAS_READER: &str = "a second program is reading the volume while a guest has it attached";
 
 /// The state and socket of a connection that is being passed to the new process.
 pub(crate) struct PassedConnection {

@@ -48,7 +48,7 @@ pub(super) fn install_handler() -> io::Result<usize> {
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         (libc::sigaction(libc::SIGBUS, &action, &mut former) == 0).then_some(former)
     });
-    former.ok_or_else(|| io::Error::other("this process may not handle SIGBUS"))?;
+    former.ok_or_else(|| io::Error::other("can't install a SIGBUS handler in this process"))?;
     // SAFETY: `sysconf` only reads a system constant.
     Ok(unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize)
 }

@@ -67,7 +67,7 @@ impl Channel {
                 }
             }
             if self.files.len() > FILES_MAX {
-                return Err(ProtocolViolation("a message has too many files").into());
+                return Err(ProtocolViolation("a message carries too many file descriptors").into());
             }
         }
         Ok(true)

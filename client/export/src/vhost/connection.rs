@@ -86,9 +86,9 @@ pub(super) struct Connection {
 /// Reason why a vhost-user connection ends.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EndReason {
-    #[error("the hypervisor has closed it")]
+    #[error("the hypervisor closed the connection")]
     Closed,
-    #[error("a page of the guest's memory is missing: its file has shrunk, or the host has no free huge page")]
+    #[error("can't access a page of guest memory: its backing file was truncated, or the host has no free huge pages")]
     MemoryLost,
     #[error("this export is shutting down")]
     Shutdown,
@@ -174,7 +174,7 @@ impl Connection {
         link: Option<DomainProcess>,
     ) -> Result<Connection, String> {
         if let Some(client) = seat.client() {
-            return Err(format!("{client} uses the socket"));
+            return Err(format!("the vhost-user socket is already in use by {client}"));
         }
         let (disk_name, id) = split_name(name);
         export.check_serves(&disk_name)?;
@@ -190,7 +190,10 @@ impl Connection {
         let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
         if guest.name == GuestName::NONE && !export.config.read_only {
             let description = &guest.description;
-            tracing::warn!("{description} can take back a disk that it has lost: use `cairn attach {name} --guest ID`");
+            tracing::warn!(
+                "{description} connected without a guest ID, so it can't be fenced and could take the volume back \
+                 from another client: use `cairn attach {name} --guest ID`"
+            );
         }
         let sitting = seat.acquire(&guest.description, stream.as_fd());
         Ok(Connection {
@@ -351,7 +354,7 @@ impl Connection {
                 Action::Notify(bytes) => drop(self.backend.as_ref().map(|to| channel::send(to, &bytes, &[]))),
                 Action::NeedDisk => match self.disk {
                     DiskState::Closed => self.open_disk(cx),
-                    DiskState::Gone => return Err(EndReason::Refused("its volume is gone".to_string())),
+                    DiskState::Gone => return Err(EndReason::Refused("the volume no longer exists".to_string())),
                     DiskState::Opening(_) | DiskState::Open(_) => {}
                 },
                 Action::Started(rings) => self.begin_session(cx, rings),
@@ -363,7 +366,7 @@ impl Connection {
                         tracing::warn!(
                             socket = self.name,
                             ring,
-                            "a ring stops until its guest resets it: {why}"
+                            "virtqueue stopped until the guest resets it: {why}"
                         );
                     }
                     self.signal(ring, |files| &files.error)?;
@@ -393,7 +396,7 @@ impl Connection {
                 return;
             };
             if self.session != Session::Serving {
-                let gone = VolumeError::Gone("it does not exist".to_string());
+                let gone = VolumeError::Gone("the volume does not exist".to_string());
                 return self.device.complete(token, Err(gone));
             }
             cx.submit(Tag(token.0), op, self.export.config.read_only);
@@ -410,13 +413,13 @@ impl Connection {
             tracing::warn!(
                 socket,
                 from,
-                "the hypervisor has left before it used the disk. QEMU wants a queue for each CPU, and a disk has at most \
-                 {RINGS_MAX}: add `num-queues=4` to its device"
+                "the hypervisor disconnected before using the disk. QEMU requests one queue per vCPU, but a disk \
+                 supports at most {RINGS_MAX}: add `num-queues=4` to the QEMU device"
             );
         } else if matches!(over, EndReason::Closed | EndReason::Shutdown) {
-            tracing::debug!(socket, from, "a vhost-user connection ended: {over}");
+            tracing::debug!(socket, from, "vhost-user connection ended: {over}");
         } else if cx.may_log() {
-            tracing::warn!(socket, from, "a vhost-user connection was closed: {over}");
+            tracing::warn!(socket, from, "vhost-user connection closed: {over}");
         }
         self.end_session(cx, over);
     }

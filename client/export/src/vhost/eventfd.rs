@@ -40,7 +40,11 @@ struct Aio {
 
 static AIO: LazyLock<io::Result<Aio>> = LazyLock::new(|| {
     Aio::new().inspect_err(|error| {
-        tracing::warn!(%error, "a hostile hypervisor can stall this export: allow it `io_setup`, or raise fs.aio-max-nr");
+        tracing::warn!(
+            %error,
+            "Linux AIO is unavailable, so a malicious hypervisor could stall this export: allow the `io_setup` \
+             system call, or raise fs.aio-max-nr"
+        );
     })
 });
 
@@ -96,7 +100,9 @@ impl Aio {
 /// Returns `file` if it appears to be an eventfd and its counter is not full, and an error otherwise.
 pub(super) fn check(file: OwnedFd) -> io::Result<OwnedFd> {
     if fstatfs(&file)?.f_type as u32 != ANON_INODE_FS_MAGIC {
-        return Err(io::Error::other("a ring's file is no eventfd"));
+        return Err(io::Error::other(
+            "the file descriptor passed for a virtqueue is not an eventfd",
+        ));
     }
     check_room(&file).map(|()| file)
 }
@@ -106,7 +112,9 @@ fn check_room(eventfd: &OwnedFd) -> io::Result<()> {
     rustix::io::retry_on_intr(|| poll(&mut watched, Some(&Timespec::default())))?;
     match watched[0].revents().contains(PollFlags::OUT) {
         true => Ok(()),
-        false => Err(io::Error::other("the counter of a ring's eventfd is full")),
+        false => Err(io::Error::other(
+            "can't signal a virtqueue: its eventfd counter is full",
+        )),
     }
 }
 

@@ -80,25 +80,29 @@ impl Mapper {
         let is_sealed = seals.is_ok_and(|seals| seals.contains(SealFlags::SHRINK));
         if !is_sealed && !self.is_trusted && huge_page_bytes.is_none() {
             return Err(io::Error::other(
-                "the guest's memory can shrink: use a sealed memfd, or set `vhost_unsealed = true` under [export]",
+                "the guest's memory file is not sealed against shrinking: use a sealed memfd, or set `vhost_unsealed \
+                 = true` under [export]",
             ));
         }
         let file = File::from(file);
         let end = window.offset + window.bytes;
         if file.metadata()?.len() < end {
-            return Err(io::Error::other("a region of memory is longer than its file"));
+            return Err(io::Error::other(
+                "a guest memory region extends past the end of its backing file",
+            ));
         }
         // Round up, because the kernel refuses to unmap part of a huge page and the entire mapping would leak.
         let bytes = (end as usize).next_multiple_of(huge_page_bytes.unwrap_or(1));
         if self.connection_share.held() + bytes > MAPPED_BYTES_PER_CONNECTION_MAX {
             let most = MAPPED_BYTES_PER_CONNECTION_MAX >> 40;
             return Err(io::Error::other(format!(
-                "the guest shares more than {most} TiB of memory: give it its disks over NBD"
+                "the guest has more than {most} TiB of shared memory, the limit for vhost-user: attach its disks \
+                 over NBD"
             )));
         }
         let Some(charge) = self.user_share.try_charge(bytes.max(MAPPING_BYTES_MIN)) else {
             return Err(io::Error::other(
-                "the guests of this user have too much memory: start another export",
+                "this user's guests together exceed the export's limit on mapped guest memory: start another export",
             ));
         };
         let region = MmapRegion::from_file(FileOffset::new(file, 0), bytes).map_err(io::Error::other)?;

@@ -108,7 +108,7 @@ impl Frontend for Sockets {
                     SocketOp::Attach => self.attach(cx, &name),
                     SocketOp::Offer => self.listen(cx, &name).inspect_err(|error| {
                         if cx.may_log() {
-                            tracing::warn!(socket = name, "can't make a vhost-user socket: {error}");
+                            tracing::warn!(socket = name, "can't create a vhost-user socket: {error}");
                         }
                     }),
                     SocketOp::Adopt(stream, link) => self.adopt(cx, &name, stream, link),
@@ -143,7 +143,7 @@ impl Sockets {
         let dir = &self.dir;
         for name in existing_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
             if let Err(error) = self.attach(cx, &name) {
-                tracing::warn!("`{name}` is not served over vhost-user: {error}");
+                tracing::warn!("can't serve `{name}` over vhost-user: {error}");
             }
         }
         Ok(())
@@ -179,7 +179,11 @@ impl Sockets {
     fn listen(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
         let refused = |message: String| Err(AttachError::Refused(message));
         if !is_socket_name(name) {
-            return refused("write NAME or NAME@SNAPSHOT; an ID has letters, digits, `-`, `_` and `.`".to_string());
+            return refused(
+                "invalid name: use NAME or NAME@SNAPSHOT; a guest ID may contain only letters, digits, `-`, `_` and \
+                 `.`"
+                .to_string(),
+            );
         }
         let path = self.dir.join(socket_file(name));
         if let Some(key) = self.key_of(name) {
@@ -190,7 +194,9 @@ impl Sockets {
             self.evict_idle(cx);
         }
         if self.sockets.len() >= VHOST_SOCKETS_MAX {
-            return refused(format!("this export has {VHOST_SOCKETS_MAX} sockets: detach some"));
+            return refused(format!(
+                "this export has reached its limit of {VHOST_SOCKETS_MAX} vhost-user sockets: detach some"
+            ));
         }
         let listener = match Listener::inherit(&ListenAddress::Unix(path.clone()), &mut self.passed) {
             Some(listener) => listener,
@@ -254,7 +260,7 @@ impl Sockets {
             if let Err(error) = self.repair(cx, self.checked)
                 && cx.may_log()
             {
-                tracing::warn!("can't mend a vhost-user socket: {error}");
+                tracing::warn!("can't restore a vhost-user socket: {error}");
             }
         }
     }
@@ -284,7 +290,9 @@ impl Sockets {
     fn remove(&mut self, cx: &mut Context<'_>, name: &str) -> Result<Socket, AttachError> {
         let key = self.key_of(name).ok_or(AttachError::NotAttached)?;
         if let Some(client) = self.sockets[key].slot.client() {
-            return Err(AttachError::InUse(format!("{client} is connected to its socket")));
+            return Err(AttachError::InUse(format!(
+                "{client} is still connected to the volume's vhost-user socket"
+            )));
         }
         cx.unwatch(key);
         self.ready.remove(&key);
@@ -319,7 +327,7 @@ impl Sockets {
                 if let Err(why) = connection.and_then(|it| cx.add(it).map_err(|error| error.to_string()))
                     && self.export.count_refusal(cx)
                 {
-                    tracing::warn!(socket = name, "a vhost-user client is refused: {why}");
+                    tracing::warn!(socket = name, "vhost-user client rejected: {why}");
                 }
             }
             flow = Flow::Again;

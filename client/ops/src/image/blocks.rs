@@ -51,7 +51,7 @@ impl BlockImage {
         let header = input.read(0, 456)?;
         let u32_at = |at| u64::from(u32::from_le_bytes(field(&header, at)));
         if header[64..68] != *VDI_MAGIC || u32_at(68) != 0x1_0001 || u32_at(360) != 512 {
-            return Err(damaged("it is no VDI file of version 1.1"));
+            return Err(damaged("not a valid VDI 1.1 file"));
         }
         if !matches!(u32_at(76), 1 | 2) || header[424..] != [0; 32] {
             return Err(names_other_files());
@@ -60,7 +60,7 @@ impl BlockImage {
         let data = u32_at(344);
         let extra = u32_at(380);
         if blocks.count() > u32_at(384) || extra > 1 << 20 {
-            return Err(damaged("its table is impossible"));
+            return Err(damaged("invalid block allocation table"));
         }
         let step = blocks.block_bytes + extra;
         let table = input.read(u32_at(340), blocks.count() * 4)?;
@@ -76,12 +76,12 @@ impl BlockImage {
         }
         let header = input.read(footer.header, 1024)?;
         if !header.starts_with(b"cxsparse") || !has_vhd_checksum(&header, 36) {
-            return Err(damaged("its second header is wrong"));
+            return Err(damaged("invalid VHD dynamic disk header"));
         }
         let u32_at = |at| u64::from(u32::from_be_bytes(field(&header, at)));
         let mut blocks = BlockImage::new(footer.size_bytes, u32_at(32))?;
         if blocks.count() > u32_at(28) {
-            return Err(damaged("its table is impossible"));
+            return Err(damaged("invalid block allocation table"));
         }
         let bitmap_bytes = (blocks.block_bytes / 512).div_ceil(8).next_multiple_of(512);
         let table = input.read(u64::from_be_bytes(field(&header, 16)), blocks.count() * 4)?;
@@ -100,15 +100,15 @@ impl BlockImage {
         let header = valid.max_by_key(|header| u64_at(header, 8));
         let regions = &start[192 << 10..];
         let Some(header) = header.filter(|_| start.starts_with(VHDX_MAGIC) && is_vhdx_part(regions, b"regi")) else {
-            return Err(damaged("it has no valid headers of VHDX"));
+            return Err(damaged("no valid VHDX header"));
         };
         if header[48..64] != [0; 16] {
-            return Err(damaged("it was not closed, and its log must be replayed"));
+            return Err(damaged("the VHDX file was not closed cleanly, and its log must be replayed"));
         }
         let entry = |table: &[u8], count: u64, id: u64| {
             let mut entries = table.chunks_exact(32).take(count as usize);
             let found = entries.find(|entry| u64_at(entry, 0) == id).map(<[u8]>::to_vec);
-            found.ok_or_else(|| damaged("a part of its metadata is missing"))
+            found.ok_or_else(|| damaged("required VHDX metadata is missing"))
         };
         let region = |id| entry(&regions[16..], u32_at(regions, 8), id);
         let metadata = u64_at(&region(METADATA_REGION)?, 16);
@@ -123,7 +123,7 @@ impl BlockImage {
         }
         if u32_at(&item(SECTOR_SIZE, 4)?, 0) != 512 {
             return Err(unsupported(
-                "has sectors of 4096 bytes, and a guest would not find its partitions",
+                "uses 4096-byte sectors, so a guest would not find its partitions after the import",
             ));
         }
         let mut blocks = BlockImage::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
@@ -132,7 +132,7 @@ impl BlockImage {
         let table = region(TABLE_REGION)?;
         let entries = blocks.count() + (blocks.count() - 1) / per_bitmap;
         if entries * 8 > u32_at(&table, 24) {
-            return Err(damaged("its table is impossible"));
+            return Err(damaged("invalid block allocation table"));
         }
         let table = input.read(u64_at(&table, 16), entries * 8)?;
         for block in 0..blocks.count() {
@@ -140,7 +140,7 @@ impl BlockImage {
             blocks.file_offsets.push(match entry & 7 {
                 0..=3 | 5 => None,
                 6 if entry >> 63 == 0 => Some(entry >> 20 << 20),
-                _ => return Err(damaged("a table has an impossible entry")),
+                _ => return Err(damaged("invalid entry in the block allocation table")),
             });
         }
         Ok(blocks)
@@ -149,7 +149,7 @@ impl BlockImage {
     fn new(size_bytes: u64, block_bytes: u64) -> Result<BlockImage, Failure> {
         let is_possible = size_bytes > 0 && block_bytes.is_power_of_two() && (512..=256 << 20).contains(&block_bytes);
         if !is_possible || size_bytes / block_bytes > IMAGE_TABLE_BYTES_MAX / 8 {
-            return Err(damaged("its size, or that of its blocks, is impossible"));
+            return Err(damaged("invalid disk size or block size"));
         }
         let places = Vec::new();
         Ok(BlockImage {

@@ -118,18 +118,18 @@ impl Header {
         let (features, autoclear, length) = match (fixed.starts_with(MAGIC), u32_at(4)) {
             (true, 2) => (0, 0, V2_BYTES),
             (true, 3) => (u64_at(72), u64_at(88), V3_BYTES.max(u32_at(100) as usize)),
-            _ => return Err(damaged("it is no qcow2 file of version 2 or 3")),
+            _ => return Err(damaged("not a valid qcow2 version 2 or 3 file")),
         };
         check_features(features, u32_at(32) != 0)?;
         let has_subclusters = features & SUBCLUSTERS != 0;
         let cluster_bits = u32_at(20);
         if !QCOW2_CLUSTER_BITS.contains(&cluster_bits) || (has_subclusters && cluster_bits < 14) {
-            return Err(damaged("its cluster size is impossible"));
+            return Err(damaged("invalid qcow2 cluster size"));
         }
         let first = input.read(0, 1 << cluster_bits)?;
         let has_zstd = features & OTHER_COMPRESSION != 0;
         if has_zstd && first[V3_BYTES] != 1 {
-            return Err(unsupported("uses an unknown compression"));
+            return Err(unsupported("uses an unknown compression type"));
         }
         let name_at = u64_at(8) as usize;
         let name_bytes = u32_at(16) as usize;
@@ -161,7 +161,7 @@ impl Header {
         let place = header.l1_offset;
         let is_placed = place != 0 && place <= OFFSET && place.is_multiple_of(1 << cluster_bits);
         if !is_placed || entries > u32_at(36).into() || entries * 8 > QCOW2_L1_BYTES_MAX {
-            return Err(damaged("its L1 table is impossible"));
+            return Err(damaged("invalid qcow2 L1 table"));
         }
         Ok(header)
     }
@@ -192,11 +192,11 @@ fn check_features(features: u64, is_encrypted: bool) -> Result<(), Failure> {
     let what = if features & CORRUPT != 0 {
         return Err(damaged("QEMU has marked it as corrupt"));
     } else if features & DATA_FILE != 0 {
-        "has its data in another file"
+        "uses an external data file"
     } else if is_encrypted {
         "is encrypted"
     } else if features & !(DIRTY | OTHER_COMPRESSION | SUBCLUSTERS) != 0 {
-        "uses an unknown feature of qcow2"
+        "uses an unknown qcow2 feature"
     } else {
         return Ok(());
     };

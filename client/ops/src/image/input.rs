@@ -158,7 +158,7 @@ impl io::Seek for SequentialReader {
 }
 
 pub(super) fn needs_file() -> Failure {
-    Failure::usage("this image can't be read in one pass").hint("Save or unpack it as a file, and import that.")
+    Failure::usage("this image needs random access, so it can't be read from a pipe or a compressed stream").hint("Save or decompress the image to a file, and import that file.")
 }
 
 pub(super) fn unreadable(error: io::Error) -> Failure {

@@ -51,7 +51,7 @@ impl Layout {
         self.push(full_clusters.end..bytes.end.div_ceil(cluster), Content::Data);
         if self.runs.len() > IMAGE_RUNS_MAX {
             return Err(
-                Failure::failed(format!("the data lies in more than {IMAGE_RUNS_MAX} pieces"))
+                Failure::failed(format!("the data is too fragmented: more than {IMAGE_RUNS_MAX} extents"))
                     .hint("Copy it over NBD instead, with `qemu-img convert` or `nbdcopy`."),
             );
         }

@@ -125,17 +125,17 @@ pub(crate) fn split_zeroes(offset: u64, data: &Bytes) -> Vec<(u64, Bytes, Conten
 }
 
 fn damaged(what: &str) -> Failure {
-    Failure::failed(format!("the image is damaged: {what}")).hint("Get the file again, or try `qemu-img check`.")
+    Failure::failed(format!("the image is damaged: {what}")).hint("Download or copy the file again, or try `qemu-img check`.")
 }
 
 fn truncated() -> Failure {
-    Failure::failed("the image is cut off: it ends too early").hint("Get the file again.")
+    Failure::failed("the image is truncated: unexpected end of file").hint("Download or copy the file again.")
 }
 
 /// Returns the error for an image that Cairn can't import directly, although `qemu-img` may be able to convert it.
 fn unsupported(what: &str) -> Failure {
     Failure::new(FailureKind::Refused, format!("the image {what}"))
-        .hint("If you trust it, make one plain file of it: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
+        .hint("If you trust the image, convert it to a single standalone file: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
 }
 
 pub(crate) fn names_other_files() -> Failure {

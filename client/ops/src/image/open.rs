@@ -41,7 +41,7 @@ const NO_DISKS: [(&[u8], &str); 16] = [
     (b"WithoutFreeSpace", "a Parallels image"),
     (b"WithouFreSpacExt", "a Parallels image"),
     (b"VMA\0", "a Proxmox backup"),
-    (b"\x7fELF", "a program"),
+    (b"\x7fELF", "an executable"),
     (b"%PDF", "a PDF document"),
     (b"<?xml", "an XML document"),
     (b"<!DOCTYPE", "a web page"),
@@ -149,7 +149,7 @@ impl Image {
         if first.is_empty() {
             return Err(Failure::failed("the image is empty"));
         } else if packing.is_none() && plain != hints.name {
-            return Err(damaged("its name says that it is compressed, and it is not"));
+            return Err(damaged("the file extension indicates compression, but the contents are not compressed"));
         }
         let packed = packing.zip(input.duplicate());
         if let Some(packing) = packing {
@@ -195,10 +195,10 @@ impl Image {
         if format.is_none() && image.format == Format::Raw {
             image
                 .warnings
-                .push("the image has no known header, so it counts as a raw disk".to_string());
+                .push("the image has no known header, so it is treated as a raw disk".to_string());
         } else if let Some(looks) = looks.filter(|_| hints.format.is_none()) {
             image.warnings.push(format!(
-                "the image counts as {} by its name, but it seems to be {looks}",
+                "the image is treated as {} because of its file name, but it appears to be {looks}",
                 image.format.name()
             ));
         }
@@ -212,7 +212,7 @@ impl Image {
             Format::Qcow2 => {
                 let header = Header::read(&mut input)?;
                 if header.internal_snapshots > 0 {
-                    remarks.push("the image has internal snapshots: only its present state counts".to_string());
+                    remarks.push("the image has internal snapshots, which are ignored: only its current state is used".to_string());
                 }
                 ImageBody::Qcow2(header)
             }
@@ -248,7 +248,7 @@ impl Image {
 
     fn of_ova(archive: &Input, hints: &ImageHints, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
         let (name, input) = ova::disk(archive, hints.disk.as_deref(), reached)?;
-        let remark = format!("the disk is {name:?} of the archive");
+        let remark = format!("using disk {name:?} from the archive");
         // A name without a known extension counts as raw, so that nested archives are never opened.
         let format = Format::of_name(&Compression::strip(&name)).or(Some(Format::Raw));
         let mut image = Image::open(
@@ -281,14 +281,14 @@ impl Image {
             (Some(Format::Vhd), None, Some(_)) => return Err(truncated()),
             (Some(Format::Vhd), None, None) => return Err(needs_file()),
             (None, _, Some((length, _))) if !length.is_multiple_of(SECTOR_BYTES as u64) => {
-                return Err(not_a_disk("of an unknown kind, and its length is no multiple of 512"));
+                return Err(not_a_disk("of an unknown format, and its size is not a multiple of 512 bytes"));
             }
             (_, _, Some((length, _))) => (Format::Raw, (length, RawEnd::Known)),
             (_, _, None) => {
-                let failure = Failure::usage("a raw image in a pipe does not tell its size");
+                let failure = Failure::usage("can't determine the size of a raw image that is read from a pipe");
                 (
                     Format::Raw,
-                    stream.ok_or_else(|| failure.hint("Say its exact --size."))?,
+                    stream.ok_or_else(|| failure.hint("Pass the image's exact size with --size."))?,
                 )
             }
         };
@@ -326,14 +326,15 @@ impl Image {
             let read = read_raw(&mut self.input, self.size_bytes, sink)?;
             let size = ByteSize(self.size_bytes);
             if end != RawEnd::Known && !self.input.read_up_to(read, 1)?.is_empty() {
-                return Err(Failure::usage(format!("the image has more than {size}")).hint("Give its exact --size."));
+                return Err(Failure::usage(format!("the image is larger than {size}")).hint("Pass the image's exact size with --size."));
             }
             return match end {
                 RawEnd::Known if read < self.size_bytes => Err(truncated()),
                 RawEnd::Unchecked if read < self.size_bytes => Err(Failure::failed(format!(
-                    "the input has ended after {read} bytes of {size}, so it may be cut off"
+                    "the input ended after {read} bytes of the expected {size}, so it may be truncated"
                 ))
-                .hint("Give the exact --size, and grow the volume later. Or name the file, also a compressed one.")),
+                .hint("Pass the exact --size, and grow the volume later. Or import from a file (which may be \
+                     compressed) instead of a pipe.")),
                 _ => self.input.finish(),
             };
         }
@@ -359,10 +360,10 @@ fn measure(mut input: Input, reached: &mut dyn FnMut(u64)) -> Result<(u64, Vec<u
 }
 
 fn not_an_archive() -> Failure {
-    Failure::usage("--disk chooses among the disks of an OVA, and the image is none")
+    Failure::usage("--disk selects a disk in an OVA archive, but this image is not an OVA")
 }
 
 fn not_a_disk(what: &str) -> Failure {
-    Failure::usage(format!("the file is no disk image that Cairn reads: it is {what}"))
-        .hint("Unpack or convert it first. If it is a raw disk after all, say --format raw.")
+    Failure::usage(format!("the file is not a supported disk image: it is {what}"))
+        .hint("Unpack or convert the file first. If it really is a raw disk, pass --format raw.")
 }

@@ -38,16 +38,16 @@ pub(super) fn disk(
         }
     }
     if disks.len() < described {
-        return Err(damaged("it lacks a disk that its description names"));
+        return Err(damaged("a disk listed in the OVF descriptor is missing from the archive"));
     }
     let names = Vec::from_iter(disks.iter().map(|(name, _)| format!("{name:?}"))).join(", ");
     if disks.is_empty() {
-        return Err(Failure::usage("the archive has no disk image").hint("Unpack it, and import the disk."));
+        return Err(Failure::usage("the archive contains no disk image").hint("Unpack the archive, and import the disk file."));
     }
     disks.retain(|(name, _)| wanted.is_none_or(|wanted| name == Path::new(wanted)));
     let Ok([(name, input)]) = <[_; 1]>::try_from(disks) else {
-        return Err(Failure::usage(format!("the archive has these disks: {names}"))
-            .hint("Choose one with --disk NAME. Each disk becomes a volume of its own."));
+        return Err(Failure::usage(format!("select one of the disks in the archive: {names}"))
+            .hint("Choose one with --disk NAME. Each disk is imported as a separate volume."));
     };
     check(&manifest, &name, &input, reached)?;
     Ok((name, input))
@@ -100,6 +100,6 @@ fn check(manifest: &str, name: &Path, input: &Input, reached: &mut dyn FnMut(u64
     let found = String::from_iter(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")));
     match found.eq_ignore_ascii_case(expected) {
         true => Ok(()),
-        false => Err(damaged("its disk does not match the checksum in its manifest")),
+        false => Err(damaged("the disk does not match the checksum in the OVA manifest")),
     }
 }

@@ -68,7 +68,7 @@ impl Header {
             ),
         };
         if data & zeroes != 0 || (data != 0 && place.is_none()) {
-            return Err(damaged("a table has an impossible entry"));
+            return Err(damaged("invalid entry in a qcow2 mapping table"));
         }
         let length = cluster / parts;
         for (at, part) in (0..cluster.min(self.size_bytes - offset))
@@ -89,7 +89,7 @@ impl Header {
     fn cluster_offset(&self, entry: u64) -> Result<Option<u64>, Failure> {
         let place = entry & !USED_ONCE;
         if place > OFFSET || !place.is_multiple_of(1 << self.cluster_bits) {
-            return Err(damaged("a table has an impossible entry"));
+            return Err(damaged("invalid entry in a qcow2 mapping table"));
         }
         Ok((place != 0).then_some(place))
     }

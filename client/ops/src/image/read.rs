@@ -151,7 +151,7 @@ impl<'a, S: Sink> Reader<'a, S> {
                 let marker = self.input.read(piece.file_offset, 12)?;
                 let bytes = u64::from(u32::from_le_bytes(field(&marker, 8)));
                 if u64::from_le_bytes(field(&marker, 0)) != piece.offset / 512 || bytes > most {
-                    return Err(damaged("a table names a wrong grain"));
+                    return Err(damaged("a VMDK grain table entry points to the wrong grain"));
                 }
                 let packed = self.input.read(piece.file_offset + 12, bytes)?;
                 (
@@ -166,7 +166,7 @@ impl<'a, S: Sink> Reader<'a, S> {
             return Err(if is_short {
                 super::truncated()
             } else {
-                damaged("a compressed cluster can't be unpacked")
+                damaged("a compressed cluster can't be decompressed")
             });
         }
         data.truncate(length as usize);
@@ -189,6 +189,6 @@ pub(super) fn in_order(mut tables: Vec<(u64, u64)>) -> Result<Vec<(u64, u64)>, F
     // Otherwise a small file could make this read one table millions of times.
     match tables.is_sorted_by(|a, b| a.0 < b.0) {
         true => Ok(tables),
-        false => Err(damaged("it uses a table twice")),
+        false => Err(damaged("the same mapping table is referenced twice")),
     }
 }

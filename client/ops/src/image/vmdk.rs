@@ -30,7 +30,7 @@ impl Vmdk {
         }
         let mut header = input.read(0, 512)?;
         if !header.starts_with(MAGIC) {
-            return Err(damaged("it is no VMDK file"));
+            return Err(damaged("not a valid VMDK file"));
         }
         let bytes_at = |header: &[u8], at| u64::from_le_bytes(field(header, at)).saturating_mul(512);
         let descriptor = input.read(bytes_at(&header, 28), bytes_at(&header, 36).min(IMAGE_TEXT_BYTES_MAX))?;
@@ -57,10 +57,10 @@ impl Vmdk {
         };
         let is_possible = (512..=2 << 20).contains(&vmdk.grain_bytes) && (1..=512).contains(&vmdk.grains_per_table);
         if !is_possible || vmdk.directory == 0 || vmdk.directory_bytes() > IMAGE_TABLE_BYTES_MAX {
-            return Err(damaged("its directory is impossible"));
+            return Err(damaged("invalid VMDK grain directory"));
         }
         if ![0, STREAM].contains(&(vmdk.flags & STREAM)) {
-            return Err(unsupported("is a rare kind of VMDK"));
+            return Err(unsupported("is an unsupported VMDK variant"));
         }
         Ok(vmdk)
     }

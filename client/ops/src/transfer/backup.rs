@@ -23,7 +23,7 @@ pub async fn export(
 ) -> Result<(ExportResult, Ranges), Failure> {
     let format = format_of(args)?;
     if ![Format::Raw, Format::Qcow2].contains(&format) {
-        return Err(Failure::usage("a backup is exported as qcow2 or raw").hint("`qemu-img convert` makes the others."));
+        return Err(Failure::usage("a backup can only be exported as qcow2 or raw").hint("Use `qemu-img convert` to convert the result to other formats."));
     }
     let path = args.output.clone();
     let force = args.force;
@@ -62,7 +62,7 @@ pub async fn export(
     let cancellation = observer.cancellation()?;
     let zeroed = tokio::select! {
         zeroed = written => zeroed?,
-        signal = cancellation => return Err(Failure::failed(format!("{signal} has ended the export"))),
+        signal = cancellation => return Err(Failure::failed(format!("the export was interrupted by {signal}"))),
     };
     in_thread(move || target.finish().map_err(unwritable)).await?;
     Ok((done, zeroed))

@@ -48,7 +48,7 @@ impl BaseImage {
         while let Some((path, format)) = next.take().filter(|(path, _)| path.exists()) {
             if output.metadata().is_ok_and(|output| is_same(&output, &path)) {
                 return Err(Failure::usage(
-                    "an increment can't replace its base: give it another name",
+                    "an incremental export can't overwrite its base image: choose another output file name",
                 ));
             } else if files.len() == CHAIN_FILES_MAX {
                 return Err(Failure::failed(format!("the backing files of {name} form a loop")));
@@ -65,13 +65,13 @@ impl BaseImage {
         match files.first() {
             None if Path::new(name).exists() => {
                 let message = format!(
-                    "tools would not find the base at {}",
+                    "the base image is not at {}, where tools such as QEMU would look for it",
                     directory(output).join(name).display()
                 );
-                Err(Failure::usage(message).hint("Write --base relative to the directory of the increment."))
+                Err(Failure::usage(message).hint("Give --base as a path relative to the directory of the output file."))
             }
             Some((path, _)) if shown.is_some_and(|it| it.snapshot != since) && (is_as_exported || !is_complete) => Err(
-                wrong_base(format!("{} has another snapshot than --since names", path.display())),
+                wrong_base(format!("{} was exported from a different snapshot than the one given with --since", path.display())),
             ),
             _ => Ok(BaseImage {
                 ops: ops.clone(),
@@ -96,7 +96,8 @@ impl BaseImage {
             if shown.is_none() {
                 let format = self.backing.format.name();
                 session.ops.notify(format_args!(
-                    "cairn: the base {name} is not all here, so it is not checked: it must be the {format} file of that snapshot"
+                    "cairn: the base image {name} or one of its backing files is not available here, so it is not \
+                     verified: it must be the {format} export of the --since snapshot"
                 ));
             }
             return Ok(Digests {
@@ -116,7 +117,7 @@ impl BaseImage {
         let (full, kept) = read.await?;
         if noted != Some(full) && source.digest(session, &replaced).await? != kept {
             return Err(wrong_base(format!(
-                "{name} differs from the snapshot that --since names"
+                "the base image {name} differs from the snapshot given with --since"
             )));
         }
         Ok(Digests {
@@ -163,12 +164,12 @@ fn backing_of(name: &str) -> Result<Backing, Failure> {
     };
     if !(1..=QCOW2_BACKING_BYTES_MAX).contains(&name.len()) {
         return Err(Failure::usage(format!(
-            "give --base a name of 1 to {QCOW2_BACKING_BYTES_MAX} bytes"
+            "the --base name must be 1 to {QCOW2_BACKING_BYTES_MAX} bytes long"
         )));
     } else if format == Format::Ova || Compression::of_name(Path::new(&name)).is_some() {
         return Err(
-            Failure::usage("QEMU can't use an archive or a compressed file as a base")
-                .hint("Give --base the name that the file has when it is unpacked."),
+            Failure::usage("QEMU can't use an archive or a compressed file as a base image")
+                .hint("Pass the name of the unpacked file to --base."),
         );
     }
     Ok(Backing { name, format })
@@ -183,14 +184,14 @@ fn open(path: &Path, format: Format) -> Result<(Image, LockedFile), Failure> {
 fn of_file(path: &Path, failure: Failure) -> Failure {
     Failure::new(
         failure.kind,
-        format!("the base {}: {}", path.display(), failure.message),
+        format!("base image {}: {}", path.display(), failure.message),
     )
-    .hint("The name of a raw base must end in .raw. If the file is damaged, export a full one.")
+    .hint("The name of a raw base image must end in .raw. If the file is damaged, export a full image.")
 }
 
 fn wrong_base(message: String) -> Failure {
     Failure::new(FailureKind::Refused, message)
-        .hint("Name the file that was exported from that snapshot, or export a full one.")
+        .hint("Specify the file that was exported from that snapshot, or export a full image.")
 }
 
 /// Subtracts `gaps` from `ranges`. Both lists must be sorted and free of overlaps.

@@ -44,7 +44,7 @@ pub(crate) async fn run(
 ) -> Result<(admin::Volume, u64), Failure> {
     let target = args.target.clone();
     if target.len() > VOLUME_NAME_BYTES_MAX {
-        let message = format!("a volume's name has at most {VOLUME_NAME_BYTES_MAX} bytes");
+        let message = format!("a volume name can be at most {VOLUME_NAME_BYTES_MAX} bytes long");
         return Err(Failure::usage(message));
     }
     request.name = format!("{target:.*}{SUFFIX}", VOLUME_NAME_BYTES_MAX - SUFFIX.len());
@@ -55,7 +55,7 @@ pub(crate) async fn run(
     let disk = session.attach(&partial.name).await?;
     let held = look_up(&session.ops.meta, "copy", &partial.name).await?;
     if (held.id, held.guest_turn) != (partial.id, partial.guest_turn + 1) {
-        return Err(session.in_use(&partial.name, "a client that came just now"));
+        return Err(session.in_use(&partial.name, "a client that has just attached"));
     }
     set_label(session, &held, TURN_LABEL, held.guest_turn).await?;
     let filled = fill(session, &source, (&disk, &held), done).await;
@@ -101,16 +101,16 @@ async fn resume(
     snapshot: Option<&admin::Snapshot>,
     request: &admin::CreateVolumeRequest,
 ) -> Result<Start, Failure> {
-    let hint = "Let that process end first.";
+    let hint = "Wait for the process that is using the volume to exit.";
     let partial = session.look_up_free(&request.name, hint).await?;
     let before = match snapshot {
         Some(_) => None,
         None => Some(session.look_up_free(name, hint).await?),
     };
     let refusal = |why: &str| {
-        let message = format!("can't resume the copy in volume `{}`: {why}", partial.name);
+        let message = format!("can't resume the copy into volume `{}`: {why}", partial.name);
         Failure::new(FailureKind::Exists, message).hint(format!(
-            "To begin anew, delete it first: `cairn volume delete {} --now`.",
+            "To start over, delete the incomplete volume first: `cairn volume delete {} --now`.",
             partial.name
         ))
     };
@@ -124,7 +124,7 @@ async fn resume(
     let state = state_of(snapshot, source.held());
     if state != state_of(snapshot, expected.as_ref()) {
         session.leftover = Leftover::Nothing;
-        return Err(refusal("somebody has just used the source"));
+        return Err(refusal("another client has just used the source volume"));
     }
     set_label(session, &partial, SOURCE_LABEL, state).await?;
     session.ops.notify(format!("resuming the copy at {}", ByteSize(done)));
@@ -153,15 +153,16 @@ fn progress_of(
     let number = |key| label_of(partial, key).map_or(Ok(0), str::parse::<u64>);
     let (Some(former), Ok(turn), Ok(done)) = (label_of(partial, SOURCE_LABEL), number(TURN_LABEL), number(DONE_LABEL))
     else {
-        return Err("it has no record of a copy");
+        return Err("the volume has no record of an interrupted copy");
     };
     let kek = partial.key.as_ref().map(|key| &key.kek);
     if former != source {
-        Err("the source is another one, or has had a guest, a snapshot or a rollback since")
+        Err("the source is different, or it was used by a guest, snapshotted or rolled back after the copy was \
+             interrupted")
     } else if turn != partial.guest_turn {
-        Err("somebody has used that volume since")
+        Err("a client used the target volume after the copy was interrupted")
     } else if (partial.size_bytes, kek) != (request.size_bytes, request.kek.as_ref()) {
-        Err("it has another size or key")
+        Err("the target volume has a different size or encryption key")
     } else {
         Ok(done)
     }
@@ -219,7 +220,7 @@ async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin:
     let now = look_up(&session.ops.meta, "copy", &held.name).await?;
     if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
         session.leftover = Leftover::Nothing;
-        return Err(session.in_use(&held.name, "a client that came during the copy"));
+        return Err(session.in_use(&held.name, "a client that attached during the copy"));
     }
     let checked = source.check_unchanged(session).await;
     if checked

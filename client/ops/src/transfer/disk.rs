@@ -50,9 +50,9 @@ impl Disk {
         let result = tokio::time::timeout(COPY_IO_BOUND, operation).await.map_err(|_| {
             Failure::new(
                 FailureKind::Unreachable,
-                format!("volume `{name}` has not answered for {COPY_IO_BOUND:?}"),
+                format!("I/O on volume `{name}` timed out after {COPY_IO_BOUND:?}"),
             )
-            .hint("`cairn status` shows who is missing.")
+            .hint("Run `cairn status` to see which nodes or devices are down.")
         })?;
         result.map_err(|error| {
             let kind = if matches!(error, VolumeError::Gone(_)) {

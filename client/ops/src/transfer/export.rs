@@ -78,8 +78,8 @@ pub async fn run(
 ) -> Result<ExportResult, Failure> {
     let format = format_of(args)?;
     if args.since.is_some() && (format != Format::Qcow2 || !args.source.contains('@')) {
-        return Err(Failure::usage("an increment is a qcow2 file of a snapshot")
-            .hint("Write: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
+        return Err(Failure::usage("an incremental export (--since) requires a snapshot as the source and qcow2 as the format")
+            .hint("Usage: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
     }
     let done = Session::run(ops, "export", async |session| {
         export(session, args, format, convert).await
@@ -91,7 +91,7 @@ pub async fn run(
         .is_ok_and(|it| it.key.is_some())
     {
         ops.notify(format_args!(
-            "cairn: volume `{volume}` is encrypted, but its export is plaintext"
+            "cairn: volume `{volume}` is encrypted, but the exported image is not"
         ));
     }
     Ok(done)
@@ -107,20 +107,20 @@ pub(super) fn format_of(args: &Export) -> Result<Format, Failure> {
         .or(is_stdout(&args.output).then_some(Format::Qcow2))
     {
         _ if Compression::of_name(&args.output).is_some() => {
-            Err(Failure::usage("an export is not compressed").hint("Say -o - and add a pipe to the compressor."))
+            Err(Failure::usage("exporting to a compressed file is not supported").hint("Pass -o - and pipe the output to a compression program."))
         }
         Some(Format::Ova) => Err(
-            Failure::usage("an OVA describes a whole VM, and Cairn knows only its disk")
-                .hint("Export a .vmdk file, and let the hypervisor pack it."),
+            Failure::usage("can't export an OVA: it describes a whole VM, and Cairn stores only the disk")
+                .hint("Export a .vmdk file, and create the OVA with your hypervisor's tools."),
         ),
         Some(format) if named.is_some_and(|named| named != format) => Err(Failure::usage(format!(
-            "the name {name} tells another format than {}",
+            "the file extension of {name} does not match the format {}",
             format.name()
         ))
-        .hint(format!("End it with .{} or .img.", format.name()))),
+        .hint(format!("Use the file extension .{} or .img.", format.name()))),
         Some(format) => Ok(format),
-        None => Err(Failure::usage(format!("the name {name} tells no format"))
-            .hint("End it with .qcow2 or .raw, or say --format.")),
+        None => Err(Failure::usage(format!("can't determine the image format from the file name {name}"))
+            .hint("Use the file extension .qcow2 or .raw, or pass --format.")),
     }
 }
 
@@ -152,7 +152,7 @@ async fn export(
     };
     if lineage_of(&session.ops.meta, args).await? != lineage {
         return Err(
-            Failure::new(FailureKind::Refused, "a snapshot was replaced during the export").hint("Export it again."),
+            Failure::new(FailureKind::Refused, "a snapshot was replaced during the export").hint("Run the export again."),
         );
     }
     let digests = match &base {
@@ -190,7 +190,7 @@ async fn export(
         }
         (_, false) => {
             return Err(Failure::usage(
-                "only raw and qcow2 can go to a pipe or a device: name a file",
+                "only raw and qcow2 images can be written to a pipe or a device: specify an output file",
             ));
         }
     };
@@ -202,7 +202,7 @@ async fn export(
     finished.await.map_err(|failure| match is_device {
         true => Failure {
             message: format!(
-                "{}; {} has only a part of the image now",
+                "{}; {} now contains an incomplete image",
                 failure.message,
                 args.output.display()
             ),
@@ -228,7 +228,7 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
     let all = snapshots::all(meta, Some(&name.volume)).await?;
     let id = |name: &SnapshotName| {
         let bytes = snapshots::pick(&all, name)?.id.parse::<ClientId>();
-        let bytes = bytes.map_err(|_| Failure::failed(format!("the metadata server tells no id for {name}")))?;
+        let bytes = bytes.map_err(|_| Failure::failed(format!("the metadata server returned no id for {name}")))?;
         Ok::<_, Failure>(SnapshotId(u128::from_be_bytes(bytes.0)))
     };
     let since = args

@@ -35,7 +35,7 @@ impl LockedFile {
         let is_stdin = path == Path::new("-");
         let named = if is_stdin { Path::new("/proc/self/fd/0") } else { path };
         let unusable = |error: io::Error| match error.kind() {
-            io::ErrorKind::ResourceBusy => in_use(path, "it is mounted, or a part of another device"),
+            io::ErrorKind::ResourceBusy => in_use(path, "it is mounted, or is part of another block device"),
             _ => Failure::usage(format!("can't open {}: {error}", path.display())),
         };
         let file = if named.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
@@ -62,7 +62,7 @@ impl LockedFile {
             taken => taken.and_then(Result::ok),
         };
         if let Some(device) = loop_device_of(&before, usage, above) {
-            return Err(in_use(path, &format!("it is the file of /dev/{device}")));
+            return Err(in_use(path, &format!("it is the backing file of /dev/{device}")));
         }
         let major = rustix::fs::major(before.rdev());
         let minor = rustix::fs::minor(before.rdev());
@@ -99,7 +99,7 @@ impl LockedFile {
         let stamp = |it: &Metadata| (it.len(), it.modified().ok());
         match !self.before.is_file() || self.file.metadata().is_ok_and(|now| stamp(&now) == stamp(&self.before)) {
             true => Ok(()),
-            false => Err(in_use(&self.path, "it has changed while Cairn read it")),
+            false => Err(in_use(&self.path, "it was modified while Cairn was reading it")),
         }
     }
 }
@@ -134,5 +134,5 @@ fn loop_device_of(file: &Metadata, usage: LockMode, own: Option<&Path>) -> Optio
 
 fn in_use(path: &Path, why: &str) -> Failure {
     Failure::new(FailureKind::Refused, format!("{} is in use: {why}", path.display()))
-        .hint("Stop its user first. `fuser -v FILE` and `lsblk` name it.")
+        .hint("Stop whatever is using it first. Run `fuser -v FILE` or `lsblk` to find out what that is.")
 }

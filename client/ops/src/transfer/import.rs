@@ -88,15 +88,15 @@ pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Fail
 fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Failure> {
     if let Some(header) = image.header().filter(|header| header.has_backing) {
         return Err(match header.lineage.and_then(|lineage| lineage.since) {
-            Some(_) => Failure::new(FailureKind::Refused, "the image is an increment")
-                .hint("Import the full file first, then each increment with --onto VOLUME."),
+            Some(_) => Failure::new(FailureKind::Refused, "the image is an incremental export, so it can't be imported as a new volume")
+                .hint("Import the full image first, then each incremental image with --onto VOLUME."),
             None => names_other_files(),
         });
     }
     let own = image.size_bytes;
     match wanted {
         Some(wanted) if wanted.0 < own => Err(Failure::usage(format!(
-            "the image has {own} bytes: give at least that --size"
+            "--size must be at least the image's size of {own} bytes"
         ))),
         Some(wanted) => Ok(wanted),
         None => Ok(ByteSize(
@@ -138,12 +138,13 @@ async fn create(
     let differing = shown.filter(|it| it.digest.is_some_and(|digest| digest != written.change));
     if differing.is_some_and(|it| file.is_as_exported(&it)) {
         return Err(
-            Failure::failed("the image is damaged: it lacks the checksum that its export has noted")
-                .hint("Get the file again."),
+            Failure::failed("the image is damaged: its data does not match the checksum recorded at export")
+                .hint("Download or copy the file again."),
         );
     } else if differing.is_some() {
         session.ops.notify(
-            "cairn: the file has changed since its export. Unless increments were merged into it, it is damaged",
+            "cairn: the file was modified after it was exported. Unless incremental images were merged into it, it \
+             is damaged",
         );
     }
     let known = ContentIdentity {
@@ -163,7 +164,7 @@ async fn create(
         Err(taken) if taken.kind == FailureKind::Exists => {
             update(&session.ops.meta, &partial, finish).await?;
             session.leftover = Leftover::Nothing;
-            Err(taken.hint(format!("The data is complete: `cairn volume rename {partial} NAME`.")))
+            Err(taken.hint(format!("All data was imported. Give the volume another name with `cairn volume rename {partial} NAME`.")))
         }
         volume => Ok((volume?, written.data_bytes)),
     }
@@ -208,7 +209,7 @@ fn request(
         .attachment
         .as_ref()
         .filter(|holder| holder.address == session.description);
-    let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that came just now"))?;
+    let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that has just attached"))?;
     let client_id = holder.client_id.clone();
     Ok(admin::UpdateVolumeRequest {
         volume: VolumeSelector::id(held.id),

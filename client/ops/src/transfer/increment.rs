@@ -70,17 +70,19 @@ impl ContentIdentity {
         let is_applied = self.snapshot == Some(lineage.snapshot.to_string())
             || (compared == Some(false) && self.digest == lineage.digest);
         let (message, hint) = match compared.or(by_id) {
-            _ if is_applied => ("has this increment already", "Go on with the next increment."),
+            _ if is_applied => ("already contains this incremental image", "Continue with the next incremental image."),
             Some(true) => return Ok(true),
             // If the result can be verified by checksum, a forced attempt is safe.
             found if force && (found.is_none() || lineage.digest.is_some()) => return Ok(false),
             Some(false) => (
-                "is not the disk that the increment follows",
-                "Import the full file first, then each increment in order. No guest may write to the volume or to the files.",
+                "does not match the base of this incremental image",
+                "Import the full image first, then each incremental image in order. No guest may write to the volume \
+                 or to the files in between.",
             ),
             None => (
-                "may have changed since the last import, and the increment has no checksum of its base",
-                "Begin again with the full file. If you are sure of the volume, say --force.",
+                "may have changed since the last import, and the incremental image has no checksum of its base to \
+                 verify this",
+                "Start over with the full image. If you are sure that the volume is unchanged, pass --force.",
             ),
         };
         Err(Failure::new(FailureKind::Refused, format!("volume `{name}` {message}")).hint(hint))
@@ -110,7 +112,7 @@ pub(super) async fn apply(
     let first = session.attach(name).await?;
     let held = look_up(&session.ops.meta, "import", name).await?;
     if (held.id, held.guest_turn) != (before.id, before.guest_turn + 1) {
-        return Err(session.in_use(name, "a client that came just now"));
+        return Err(session.in_use(name, "a client that has just attached"));
     }
     if known.digest.is_none() && lineage.since_digest.is_some() {
         known.digest = Some(Source::of(&first).digest(session, &[]).await?);
@@ -146,13 +148,14 @@ pub(super) async fn apply(
     let is_verifiable = digest.is_some() && lineage.digest.is_some();
     if !is_snapshot && !follows && is_verifiable {
         return Err(
-            Failure::failed("the result lacks the checksum that the export has noted: the base differs")
-                .hint("Import the full file first, then each increment in order."),
+            Failure::failed("the imported data does not match the checksum recorded at export: the volume differs \
+                 from the base of this incremental image")
+                .hint("Import the full image first, then each incremental image in order."),
         );
     } else if !is_snapshot && !force {
         return Err(
-            Failure::failed("the increment has changed since its export: its checksum or its header tells so")
-                .hint("Get the file again. If you have merged increments into it, say --force."),
+            Failure::failed("the incremental image was modified after it was exported, according to its checksum or header")
+                .hint("Download or copy the file again. If you merged other incremental images into it, pass --force."),
         );
     }
     let held = look_up(&session.ops.meta, "import", name).await?;
@@ -160,7 +163,8 @@ pub(super) async fn apply(
         let own = ByteSize(size_bytes);
         let kept = ByteSize(held.size_bytes);
         session.ops.notify(format_args!(
-            "cairn: the disk has only {own} now. The volume keeps its {kept}, with zeroes at its end"
+            "cairn: the disk in the image has shrunk to {own}. The volume keeps its size of {kept}, and the \
+             remainder is filled with zeroes"
         ));
     }
     let mut finish = finish(session, &held)?;
@@ -168,7 +172,7 @@ pub(super) async fn apply(
     ContentIdentity { snapshot, digest }.record(&held, &mut finish);
     session.leftover = Leftover::Nothing;
     let finished = update(&session.ops.meta, name, finish).await;
-    let unknown = |failure: Failure| failure.hint("The volume has all of the increment or nothing: import it again.");
+    let unknown = |failure: Failure| failure.hint("The incremental image was applied either completely or not at all: import it again.");
     Ok((finished.map_err(unknown)?, written.data_bytes))
 }
 
@@ -179,7 +183,7 @@ fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
     let header = image.header().filter(|header| header.has_backing && is_sector_aligned);
     let found = header.and_then(|it| Some((it.lineage.filter(|it| it.since.is_some())?, it.is_untouched)));
     found.ok_or_else(|| {
-        Failure::usage("--onto takes only an increment from `cairn volume export --since`")
+        Failure::usage("--onto accepts only an incremental image created by `cairn volume export --since`")
             .hint("Import a full image as a new volume: cairn volume import FILE NAME")
     })
 }
@@ -187,10 +191,10 @@ fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
 async fn look_up_unused(session: &Session, name: &str) -> Result<admin::Volume, Failure> {
     // A shared volume records no guest name, and the command that frees a volume would turn sharing off.
     let hint = match look_up(&session.ops.meta, session.verb, name).await?.shared {
-        true => "Stop its guests first. If their host has died, wait a minute.".to_string(),
+        true => "Stop the guests that use the volume first. If their host is down, wait a minute.".to_string(),
         false => format!(
-            "Stop its guest first. If the guest's host has died, wait a minute, and free the volume:\n  \
-             cairn volume set {name} --shared=false --force"
+            "Stop the guest that uses the volume first. If the guest's host is down, wait a minute, then release the \
+             volume:\n  cairn volume set {name} --shared=false --force"
         ),
     };
     session.look_up_unused(name, &hint).await

@@ -73,13 +73,14 @@ impl Session {
         let cancellation = ops.observer.cancellation()?;
         let result = tokio::select! {
             result = work(&mut session) => result,
-            signal = cancellation => Err(Failure::failed(format!("{signal} has ended the {verb}"))),
+            signal = cancellation => Err(Failure::failed(format!("the {verb} was interrupted by {signal}"))),
         };
         // All writes are already durable, so errors don't matter: this only releases the volumes.
         let _ = session.client.shut_down().await;
         match (result, session.leftover) {
             (Err(failure), Leftover::Resumable(name)) => Err(failure.add_hint(format!(
-                "Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
+                "Run the same command again to resume, or delete the incomplete volume with `cairn volume delete \
+                 {name} --now`."
             ))),
             (Err(failure), Leftover::Import(held, known)) => Err(failure.add_hint(await_undo(ops, &held, known).await)),
             (Err(failure), Leftover::Incomplete(volume)) => {
@@ -151,13 +152,13 @@ impl Session {
             let Some(guest) = &volume.guest else { return Ok(volume) };
             let since = waits_since.get_or_insert_with(|| {
                 self.ops.notify(format!(
-                    "waiting for {} to say goodbye to volume `{name}`",
+                    "waiting for {} to disconnect from volume `{name}`",
                     guest.description
                 ));
                 Instant::now()
             });
             if since.elapsed() > GUEST_EXIT_TIMEOUT {
-                let by = format!("{}, which has not said goodbye", guest.description);
+                let by = format!("{}, which has not disconnected cleanly", guest.description);
                 return Err(self.in_use(name, &by).hint(hint));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -177,7 +178,7 @@ async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::ContentId
     let name = &held.name;
     let undone = look_up_settled(ops, "import", name, Obstacle::Import).await;
     let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
-        return format!("The cluster will roll volume `{name}` back by itself. Guests wait until then.");
+        return format!("The cluster will roll back volume `{name}` automatically. Guests can't use it until then.");
     };
     // The rollback alone raises `guest_turn` by one and takes a new layer, so no guest has used the volume since.
     if (volume.id, volume.guest_turn) == (held.id, held.guest_turn + 1) && volume.layer > held.layer + 1 {
@@ -189,7 +190,7 @@ async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::ContentId
         // A failure is harmless: without the labels, the next import reads the volume to check its content.
         let _ = update(&ops.meta, name, request).await;
     }
-    format!("Volume `{name}` is as before.")
+    format!("Volume `{name}` is unchanged.")
 }
 
 /// Runs blocking `work` on a new thread. Unlike a blocking task of the runtime, the thread does not delay process exit.
@@ -200,7 +201,7 @@ async fn in_thread<T: Send + 'static>(
     std::thread::spawn(move || drop(sender.send(work())));
     result
         .await
-        .map_err(|_| Failure::failed("the thread that moves the data has died"))?
+        .map_err(|_| Failure::failed("the data transfer thread terminated unexpectedly"))?
 }
 
 impl From<OpenError> for Failure {

@@ -15,7 +15,8 @@ use crate::Failure;
 use crate::image::{Content, Digest, Layout};
 use crate::volumes::look_up;
 
-const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapshot create VOLUME@NAME` and name that.";
+const IN_USE_HINT: &str = "Stop the guest that uses the volume, or create a snapshot with `cairn snapshot create \
+     VOLUME@NAME` and use that as the source.";
 
 pub(crate) struct Source {
     pub(crate) disk: Disk,
@@ -88,7 +89,7 @@ impl Source {
         let Some(before) = &self.held else { return Ok(()) };
         let after = look_up(&session.ops.meta, session.verb, &before.name).await?;
         if (after.id, after.generation) != (before.id, before.generation) {
-            let by = format!("a client that came during the {}", session.verb);
+            let by = format!("a client that attached during the {}", session.verb);
             return Err(session.in_use(&before.name, &by).hint(IN_USE_HINT));
         }
         Ok(())
@@ -98,7 +99,7 @@ impl Source {
     pub(crate) async fn list_data(&self, session: &Session, size_bytes: u64) -> Result<Layout, Failure> {
         let mut layout = Layout::full(size_bytes);
         let mut at = 0;
-        let mut meter = session.ops.meter("looking for data", Some(size_bytes));
+        let mut meter = session.ops.meter("scanning for data", Some(size_bytes));
         while at < size_bytes {
             for (bytes, is_data) in self.status(at..size_bytes).await? {
                 at = bytes.end;
@@ -143,7 +144,7 @@ impl Source {
         let mut layout = Layout::increment(size);
         let mut at = 0;
         let mut status = Vec::<(Range<u64>, bool)>::new();
-        let mut meter = self.disk.ops.meter("looking for changes", Some(size));
+        let mut meter = self.disk.ops.meter("scanning for changes", Some(size));
         while at < size {
             for (bytes, has_changed) in ranges(at, self.disk.with_timeout(changes.list(at, size - at)).await?) {
                 while has_changed && at < bytes.end {

@@ -57,7 +57,7 @@ impl Target {
         let old = match kind.filter(|kind| kind.is_file() || kind.is_block_device()) {
             Some(_) if !may_replace => {
                 return Err(
-                    Failure::new(FailureKind::Exists, format!("{} exists already", path.display()))
+                    Failure::new(FailureKind::Exists, format!("{} already exists", path.display()))
                         .hint("Choose another name, or overwrite it with --force."),
                 );
             }
@@ -79,7 +79,7 @@ impl Target {
         };
         let (file, form) = opened.map_err(|error| Failure::unwritable(&path, &error))?;
         if file.is_terminal() {
-            return Err(Failure::usage("an image can't go to a terminal").hint("Say -o FILE, or add a pipe."));
+            return Err(Failure::usage("refusing to write a disk image to a terminal").hint("Pass -o FILE, or pipe the output to another program."));
         }
         Ok(Target {
             file,
@@ -112,9 +112,9 @@ impl Target {
             let name = self.path.display();
             let length = ByteSize(length);
             let bytes = ByteSize(bytes);
-            let message = format!("{name} has {length}, and the image needs {bytes}");
+            let message = format!("{name} is too small: its size is {length}, but the image needs {bytes}");
             return Err(
-                Failure::new(FailureKind::Refused, message).hint("Choose a larger device. This one is unchanged.")
+                Failure::new(FailureKind::Refused, message).hint("Choose a larger device. Nothing was written to this one.")
             );
         }
         Ok(())

@@ -192,7 +192,8 @@ impl ClientCore {
         let is_another = |source: &Source| matches!(kind, DiskKind::Snapshot(_, cut) if cut != source.cut);
         match result {
             Ok(MetaReply::Sources { chain, .. }) if chain.first().is_some_and(is_another) => {
-                let why = "the snapshot was lost with the metadata: see `cairn snapshot list` for the others";
+                let why = "the snapshot was lost when the cluster's metadata was lost: see \
+                     `cairn snapshot list` for the remaining snapshots";
                 self.handle_refusal(handle, why.to_string());
             }
             Ok(MetaReply::Sources { chain, end }) => {

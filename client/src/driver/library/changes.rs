@@ -34,7 +34,7 @@ impl Volume {
         self.usage.address.send(Message::ListBases(reply));
         let bases = receiver
             .await
-            .map_err(|_| OpenError::Unreachable("the client is busy or ends".to_string()))??;
+            .map_err(|_| OpenError::Unreachable("the client is overloaded or shutting down".to_string()))??;
         let since = format!("{}@{name}", bases.volume);
         let (above, other_line) = match bases
             .by_name
@@ -45,7 +45,8 @@ impl Volume {
             None => return Err(OpenError::NotFound(since)),
             Some(BaseRelation::Unusable) => {
                 let message = format!(
-                    "`{}` does not descend from the bookmark `{since}`: make a full backup",
+                    "`{}` does not descend from bookmark `{since}`, so an incremental backup is not possible: take a \
+                     full backup",
                     self.name()
                 );
                 return Err(OpenError::MarkUnusable(message));

@@ -84,7 +84,7 @@ pub(super) async fn describe_key(
         // A delayed attach request of this client was granted too. The core retries.
         _ => {
             return Err(MetaError::Unreachable(
-                "the volume has changed while its key was stored".to_string(),
+                "the volume was modified while its encryption key was being stored".to_string(),
             ));
         }
     };
@@ -99,7 +99,7 @@ pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
         return Ok(());
     }
     let message = format!(
-        "volume `{}` has no key since a recovery: close it and open it again",
+        "the encryption key of volume `{}` is missing after a metadata recovery: close the volume and reopen it",
         volume.name
     );
     Err(MetaError::KeyUnavailable(message))
@@ -112,6 +112,8 @@ pub(super) fn note_cluster(identity: &Identity, error: Option<&ClientError>) {
     metrics::gauge!("cairn_client_wrong_cluster").set(u8::from(wrong.is_some()));
     let was_wrong = identity.is_wrong_cluster.swap(wrong.is_some(), Ordering::Relaxed);
     if let Some(error) = wrong.filter(|_| !was_wrong) {
-        tracing::error!("wrong-cluster: {error}. Guests go on. If the metadata was lost: `cairn meta recover`");
+        tracing::error!(
+            "wrong-cluster: {error}. Guest I/O continues. If the cluster's metadata was lost, run `cairn meta recover`"
+        );
     }
 }

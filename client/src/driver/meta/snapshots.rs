@@ -207,6 +207,6 @@ pub(super) async fn report(client: MetaClient, identity: &Identity, open: &[(Vol
             .collect(),
     };
     if let Err(error) = client.with_deadline(READING_DEADLINE).report_reading(request).await {
-        tracing::debug!(%error, "can't tell the metadata servers which snapshots are open");
+        tracing::debug!(%error, "can't report open snapshots to the metadata servers");
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn respond(meta: MetaClient, response: TaskResponse) -> Command
         answers: vec![(&response).into()],
     };
     if let Err(error) = meta.with_deadline(TASK_RESPONSE_DEADLINE).answer_task(request).await {
-        tracing::debug!(%error, volume = response.volume.0, "can't answer a task of the metadata servers");
+        tracing::debug!(%error, volume = response.volume.0, "can't send the result of a task to the metadata servers");
     }
     Command::TaskResponseSent
 }

@@ -14,7 +14,7 @@ pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command
         waits: waits.iter().map(wire_wait).collect(),
     };
     if let Err(error) = client.report_attachments(request).await {
-        tracing::debug!(%error, "can't tell the metadata servers that guests wait");
+        tracing::debug!(%error, "can't report blocked guest I/O to the metadata servers");
     }
     Command::Advice(Vec::new())
 }

@@ -39,7 +39,7 @@ pub(super) fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
     bytes
         .try_into()
         .map(PublicKey)
-        .map_err(|_| refusal_status(invalid("an Ed25519 public key has 32 bytes")))
+        .map_err(|_| refusal_status(invalid("invalid public key: an Ed25519 public key must be 32 bytes long")))
 }
 
 fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
@@ -154,7 +154,7 @@ async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result
             // revoke it.
             true => Err(Refusal::new(
                 Code::Busy,
-                "the last rotation is just taking effect: try again",
+                "the previous key rotation is still taking effect: try again",
             )),
             false => Ok(rotate.into()),
         }
@@ -169,7 +169,8 @@ async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<a
         if known.is_host() && known.old_key.is_some() && !known.is_key_used && !cluster.leader.is_key_use_pending(&name)
         {
             let message =
-                format!("`{name}` has not used its new key yet, and would be shut out: install the new file first");
+                format!("`{name}` has not used its new key yet and would lose access to the cluster: install the new \
+                     credential file first");
             return Err(Refusal::new(Code::KeyNotUsed, message));
         }
         Ok(command::FinishRotation { name, key: known.key }.into())
@@ -225,7 +226,7 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
         name: request.name.clone(),
     };
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
-        let device = convert::parse::<DeviceUuid>(&request.device, "a device's UUID")?;
+        let device = convert::parse::<DeviceUuid>(&request.device, "the device UUID")?;
         let name = request.name;
         for (id, known) in cluster
             .state
@@ -234,7 +235,7 @@ async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<Assig
         {
             cluster.leader.check_known(id, cluster.now)?;
             if cluster.leader.is_served(id, cluster.now) {
-                let message = format!("`{}` still serves device {device}: stop that first", known.principal);
+                let message = format!("device {device} is still served with credential `{}`: stop that storage node first", known.principal);
                 return Err(Refusal::new(Code::DeviceElsewhere, message));
             }
         }

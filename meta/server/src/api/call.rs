@@ -70,7 +70,7 @@ const ENTRANCES: [Rpc; 7] = [
 
 /// Returns the `Checked` status, which is the response to a successful dry run.
 pub(crate) fn dry_run_status() -> Refusal {
-    Refusal::new(Code::Checked, "it would be done")
+    Refusal::new(Code::Checked, "dry run: the request would succeed; nothing was changed")
 }
 
 /// State for rate-limiting the log of rejected requests. Maps (caller, error code) to the time of the last log line and
@@ -155,7 +155,7 @@ impl ServiceContext {
         let is_check = request.metadata().contains_key(CHECK_KEY);
         if is_check && !CHECKABLE.contains(&rpc) {
             return Err(refusal_status(convert::invalid(format!(
-                "{rpc:?} can't be checked in advance"
+                "{rpc:?} does not support a dry run"
             ))));
         }
         let caller = Caller {
@@ -226,7 +226,7 @@ impl ServiceContext {
             refusals.retain(|_, (at, _)| is_recent(at));
         }
         if refusals.len() < REFUSED_CALLERS_MAX {
-            tracing::warn!(by = key.0, from = %visitor.from, reason = code.as_str(), count, "refused: {message}");
+            tracing::warn!(by = key.0, from = %visitor.from, reason = code.as_str(), count, "request refused: {message}");
             refusals.insert(key, (Instant::now(), 0));
         }
     }
@@ -483,7 +483,7 @@ impl Call {
                     .await;
                 again.err().unwrap_or_else(|| match code {
                     Code::Unauthenticated => {
-                        refusal_status(Refusal::new(Code::Busy, "this server was behind: try again"))
+                        refusal_status(Refusal::new(Code::Busy, "this metadata server had not caught up with the latest changes: try again"))
                     }
                     _ => status,
                 })

@@ -47,12 +47,12 @@ async fn remove_export(call: Call, request: RemoveExportRequest) -> Result<Remov
             match cluster.export_state(&name) {
                 State::Down => Ok(exports::RemoveExport { name }.into()),
                 State::Up => {
-                    let message = format!("export `{name}` is up: stop it, and wait until `cairn export list` says so");
+                    let message = format!("export `{name}` is still up: stop it, and wait until `cairn export list` shows it as down");
                     Err(Refusal::new(Code::ExportUp, message))
                 }
                 _ => Err(Refusal::new(
                     Code::Busy,
-                    "a new leader has not heard all exports yet: try again",
+                    "a newly elected leader has not received reports from all exports yet: try again",
                 )),
             }
         },

@@ -69,11 +69,11 @@ impl Service<Request<Body>> for MeteredService {
             status
         };
         if share.held() + REQUEST_BYTES_MAX > KEY_BYTES_MAX {
-            let message = "this credential has too many open calls: wait for their answers, then try again";
+            let message = "too many concurrent requests with this credential: wait for them to complete, then try again";
             return Box::pin(std::future::ready(Ok(fail(Code::Busy, message).into_http())));
         }
         let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(CALL_DEADLINE_MS)));
-        let late = move || fail(Code::Timeout, "the request was not complete in time: try again");
+        let late = move || fail(Code::Timeout, "timed out while receiving the request: try again");
         let request = request.map(|body| {
             Body::new(DeadlineBody {
                 body,
@@ -130,7 +130,7 @@ impl http_body::Body for MeteredBody {
         let bytes = frame.data_ref().map_or(0, Bytes::len);
         // A small response is covered by the memory reserved when the request was admitted.
         if bytes > REQUEST_BYTES_MAX && self.share.held() > 2 * KEY_BYTES_MAX {
-            return Poll::Ready(Some(Err(Status::unavailable("the caller does not read its answers"))));
+            return Poll::Ready(Some(Err(Status::unavailable("the client is not reading its responses"))));
         }
         let charged = |data| Bytes::from_owner(self.share.charge(bytes).attach(data));
         Poll::Ready(Some(Ok(frame.map_data(charged))))

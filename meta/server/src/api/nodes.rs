@@ -87,7 +87,7 @@ async fn list_nodes(call: Call, request: ListNodesRequest) -> Result<ListNodesRe
 async fn list_devices(call: Call, request: ListDevicesRequest) -> Result<ListDevicesResponse, Status> {
     let read = call.read(move |cluster, _| {
         let after = Some(&request.after).filter(|after| !after.is_empty());
-        let after = after.map(|after| parse(after, "a device's UUID")).transpose()?;
+        let after = after.map(|after| parse(after, "the device UUID")).transpose()?;
         let mut found = devices(cluster, after).peekable();
         let mut devices = Vec::from_iter(found.by_ref().take(page_size(request.limit)));
         while let Some(format) = found.next_if(|next| devices.last().is_some_and(|last| last.uuid == next.uuid)) {
@@ -105,7 +105,7 @@ async fn scrub_devices(call: Call, request: ScrubDevicesRequest) -> Result<Scrub
     let devices = request.devices;
     if devices.len() > DEVICES_PER_NODE_MAX {
         return Err(refusal_status(invalid(format!(
-            "at most {DEVICES_PER_NODE_MAX} devices can be named at a time"
+            "at most {DEVICES_PER_NODE_MAX} devices can be specified per request"
         ))));
     }
     let requested = call.update_leader(move |leader, cx, _| {
@@ -113,7 +113,7 @@ async fn scrub_devices(call: Call, request: ScrubDevicesRequest) -> Result<Scrub
         let ids = devices.iter().map(|uuid| device_named(cx.state, uuid));
         let ids: Vec<DeviceId> = ids.collect::<Result<_, _>>()?;
         if let Some(id) = ids.iter().find(|id| !cx.state.devices()[id].is_in_use()) {
-            let message = format!("device {id} is not in use: `cairn node show` tells which are");
+            let message = format!("device {id} is not in use: `cairn node show` lists the devices in use");
             return Err(Refusal::new(Code::DeviceNotFound, message));
         }
         ids.into_iter().for_each(|id| leader.request_scrub(id));

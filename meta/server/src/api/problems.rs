@@ -34,7 +34,7 @@ pub(super) async fn mute_problem(call: Call, request: admin::MuteProblemRequest)
         }
         if extents.is_empty() {
             let message = format!(
-                "there is no problem `{}` now: `cairn health list` shows the problems",
+                "health problem `{}` is not currently active: `cairn health list` shows the active problems",
                 mutes::name(&key)
             );
             return Err(Refusal::new(Code::InvalidArgument, message));
@@ -62,7 +62,7 @@ pub(super) async fn unmute_problem(
     let end = EndMute {
         key: (request.code, request.subject),
         until_ms: None,
-        cause: "an operator has ended the mute".into(),
+        cause: "unmuted by an operator".into(),
     };
     call.propose(|_, _| Ok(end.into()), |_, _| admin::UnmuteProblemResponse {})
         .await

@@ -77,7 +77,7 @@ fn public_key_of(call: &Call, bytes: &[u8]) -> Result<Option<cairn_proto::keys::
 pub(super) async fn rotate_root(call: Call, request: RotateRootRequest) -> Result<RootRotation, Status> {
     if request.certificate.len() > CERTIFICATE_BYTES_MAX {
         return Err(refusal_status(invalid(format!(
-            "a certificate has at most {CERTIFICATE_BYTES_MAX} bytes"
+            "the certificate must be at most {CERTIFICATE_BYTES_MAX} bytes long"
         ))));
     }
     let old = call.calls.authority();
@@ -98,7 +98,7 @@ pub(super) async fn finish_root_rotation(
     request: FinishRootRotationRequest,
 ) -> Result<RootRotation, Status> {
     if request.without.len() > PAGE_MAX {
-        return Err(refusal_status(invalid(format!("leave out at most {PAGE_MAX} names"))));
+        return Err(refusal_status(invalid(format!("at most {PAGE_MAX} credentials and nodes can be excluded from the root rotation"))));
     }
     let without = request.without.clone();
     let read = call.read(move |cluster, _| {
@@ -107,7 +107,7 @@ pub(super) async fn finish_root_rotation(
         let is_known = |name: &String| cluster.state.principals().contains_key(name) || nodes.contains(name);
         if let Some(name) = without.iter().find(|name| !is_known(name)) {
             return Err(invalid(format!(
-                "no credential and no node is called `{name}`: see `cairn access list`"
+                "credential or node `{name}` not found: see `cairn access list`"
             )));
         }
         Ok((

@@ -45,7 +45,7 @@ async fn set_tenant(call: Call, request: SetTenantRequest) -> Result<Tenant, Sta
             "floor_iops" => &mut quotas.floor_iops,
             _ => {
                 return Err(refusal_status(invalid(
-                    "name the quotas to remove by the fields of `Quotas`",
+                    "unknown quota to remove: use the field names of `Quotas`",
                 )));
             }
         };

@@ -38,7 +38,7 @@ async fn reserve_restart(call: Call, request: ReserveRestartRequest) -> Result<R
     let reserved = call.propose(
         move |cluster, _| {
             if reservation.token == 0 {
-                return Err(invalid("a reservation needs a random token"));
+                return Err(invalid("a restart reservation requires a random `token`"));
             }
             if !cluster.state.has_granted(&reservation) {
                 cluster.check_restart_of(&reservation)?;

@@ -75,7 +75,8 @@ fn creation(
     if !request.profile.is_empty() {
         if (request.replicas, request.write_quorum, request.failure_domain) != (0, 0, 0) {
             return Err(invalid(
-                "a profile sets the replicas, the write quorum and the failure domain: leave them out",
+                "the number of replicas, write quorum and failure domain can't be specified together with a profile, \
+                 which sets them",
             ));
         }
         let profile = cluster.state.profile(&request.profile)?;
@@ -93,7 +94,7 @@ fn creation(
         request.write_quorum
     };
     if !request.group_bytes.is_multiple_of(CHUNK_BYTES) {
-        return Err(invalid("a group consists of chunks: give it a multiple of 64 MiB"));
+        return Err(invalid("the group size must be a multiple of the chunk size, 64 MiB"));
     }
     cluster.check_ids_are_new()?;
     let tenant = match (request.name.split_once('/'), &access.tenants[..]) {
@@ -134,7 +135,7 @@ fn created(outcome: Outcome, cluster: &ClusterView<'_>) -> Volume {
 /// Parses the `on_full` field of a request: true if writes wait for free space, false if they fail, `None` if
 /// unspecified.
 fn parse_on_full(on_full: i32) -> Result<Option<bool>, Refusal> {
-    let on_full = OnFull::try_from(on_full).map_err(|_| invalid("`on_full` is unknown: say `error` or `wait`"))?;
+    let on_full = OnFull::try_from(on_full).map_err(|_| invalid("invalid value for `on_full`: expected `error` or `wait`"))?;
     Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
 }
 
@@ -353,7 +354,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     super::backups::check_stores(&call, &request.set_schedules).await?;
     let step = |step: ImportStep| {
         let import = history::Import {
-            client: parse(&step.client_id, "the client's id")?,
+            client: parse(&step.client_id, "the client id")?,
             undo: step.undo_layer.map(Layer),
         };
         let finish = step.finish;
@@ -401,7 +402,7 @@ async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) 
             ..Default::default()
         })
     {
-        return Err(refusal_status(invalid("change `shared` in a request of its own")));
+        return Err(refusal_status(invalid("`shared` can't be changed together with other settings: send a separate request")));
     }
     let volume = call.target_volume(request.volume)?;
     change_volume(&call, command::SetVolume { volume, shared, force }).await
@@ -451,7 +452,7 @@ async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Vol
         |cluster, _| {
             cluster.check_may_delete(cluster.state.find(&volume)?.0)?;
             let stay = cluster.state.find(&volume)?.1.trash;
-            let cause = "it was purged from the trash".to_string();
+            let cause = "the volume was purged from the trash".to_string();
             Ok(command::PurgeVolume {
                 volume,
                 trash_record: stay,
@@ -470,7 +471,7 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
     for on in request.set {
         let label = on.label().split_once('=').filter(|(key, _)| !key.is_empty());
         let label = label.or((on.volume() == METADATA).then_some(("", "")));
-        let (key, value) = label.ok_or_else(|| refusal_status(invalid("write the schedule's label as KEY=VALUE")))?;
+        let (key, value) = label.ok_or_else(|| refusal_status(invalid("the schedule's label must have the form KEY=VALUE")))?;
         let key = key.to_string();
         let value = value.to_string();
         let (name, schedule) = schedule(on);

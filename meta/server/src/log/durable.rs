@@ -52,13 +52,13 @@ impl SledSyncer {
             }
             Ok(durable)
         };
-        open().map_err(|error| LogError::io(format!("make {} durable", log_path.display()), error))
+        open().map_err(|error| LogError::io(format!("can't sync {} to disk", log_path.display()), error))
     }
 
     /// Syncs new blob files and the log file. Everything that `sled` has written is durable on return.
     pub(super) fn sync(&mut self) -> Result<(), LogError> {
         let synced = self.sync_blobs().and_then(|()| self.log.sync_data());
-        synced.map_err(|error| LogError::io(format!("make {} durable", self.log_path.display()), error))
+        synced.map_err(|error| LogError::io(format!("can't sync {} to disk", self.log_path.display()), error))
     }
 
     fn sync_blobs(&mut self) -> io::Result<()> {

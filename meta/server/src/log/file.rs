@@ -28,7 +28,7 @@ pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
         std::fs::rename(&new, &path)?;
         File::open(dir)?.sync_all()
     };
-    write().map_err(|error| LogError::io(format!("write {}", path.display()), error))
+    write().map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
 /// Reads the file `name` in `dir`, verifies its checksum, magic and format, and returns its body. Returns `None` if the
@@ -38,23 +38,24 @@ pub(crate) fn read(dir: &Path, name: &str, magic: &[u8; 8], format: u16) -> Resu
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(LogError::io(format!("read {}", path.display()), error)),
+        Err(error) => return Err(LogError::io(format!("can't read {}", path.display()), error)),
     };
     let damaged = |why: &str| LogError::damaged(format!("{} ({why})", path.display()));
     let (body, checksum) = bytes
         .split_last_chunk::<4>()
-        .ok_or_else(|| damaged("it is too short"))?;
+        .ok_or_else(|| damaged("the file is truncated"))?;
     if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
-        return Err(damaged("its checksum does not match"));
+        return Err(damaged("checksum mismatch"));
     }
     let mut reader = Reader::new(body);
     if reader.bytes(8).ok() != Some(magic) {
-        return Err(damaged("it is something else"));
+        return Err(damaged("unexpected file type"));
     }
-    let found = reader.u16().map_err(|_| damaged("it is too short"))?;
+    let found = reader.u16().map_err(|_| damaged("the file is truncated"))?;
     if found != format {
         let what = format!(
-            "{} has format {found}, this version reads {format}: run the version that wrote it",
+            "{} has format version {found}, but this version of Cairn reads format {format}: run the version that \
+             wrote it",
             path.display()
         );
         return Err(LogError::Foreign { what });

@@ -90,7 +90,7 @@ impl SledLogStore {
     pub fn open(dir: &Path) -> Result<SledLogStore, LogError> {
         // Check the feature level first, because `sled` writes as soon as it opens its files.
         snapshot_file::check_level(dir)?;
-        std::fs::create_dir_all(dir).map_err(|error| LogError::io(format!("make {}", dir.display()), error))?;
+        std::fs::create_dir_all(dir).map_err(|error| LogError::io(format!("can't create {}", dir.display()), error))?;
         let path = dir.join("log");
         let config = sled::Config::new()
             .path(&path)
@@ -127,8 +127,8 @@ impl SledLogStore {
             (None, None) => {}
             (Some(identity), Some((voter, vote))) if identity == voter => store.vote = vote,
             (Some(_), None) if store.is_untouched()? => {}
-            (None, Some(_)) => return Err(store.damaged("the log", "it is gone, though there was one")),
-            (Some(_), _) => return Err(store.damaged("the vote", "it is gone, or of another directory")),
+            (None, Some(_)) => return Err(store.damaged("the Raft log", "it existed before, but is now missing")),
+            (Some(_), _) => return Err(store.damaged("the Raft vote file", "it is missing, or belongs to a different data directory")),
         }
         Ok(store)
     }
@@ -145,10 +145,11 @@ impl SledLogStore {
         let mut reader = Reader::new(&value);
         let read =
             |reader: &mut Reader<'_>| -> Result<_, DecodeError> { Ok((reader.u16()?, reader.u64()?, reader.u64()?)) };
-        let (format, id, directory) = read(&mut reader).map_err(|error| self.damaged("its identity", error))?;
+        let (format, id, directory) = read(&mut reader).map_err(|error| self.damaged("the server identity record", error))?;
         if format != IDENTITY_FORMAT {
             let what = format!(
-                "{} has format {format}, this version reads {IDENTITY_FORMAT}: run the version that wrote it",
+                "{} has format version {format}, but this version of Cairn reads format {IDENTITY_FORMAT}: run the \
+                 version that wrote it",
                 self.dir.display()
             );
             return Err(LogError::Foreign { what });
@@ -192,9 +193,9 @@ impl SledLogStore {
     fn verify(&self, key: &[u8], value: &IVec) -> Result<Vec<u8>, LogError> {
         let (body, checksum) = value
             .split_last_chunk::<4>()
-            .ok_or_else(|| self.damaged("a record", "it is too short"))?;
+            .ok_or_else(|| self.damaged("a Raft log record", "the file is truncated"))?;
         if checksum_of(key, body) != u32::from_le_bytes(*checksum) {
-            return Err(self.damaged(&format!("record {}", key.escape_ascii()), "its checksum does not match"));
+            return Err(self.damaged(&format!("record {}", key.escape_ascii()), "checksum mismatch"));
         }
         Ok(body.to_vec())
     }
@@ -216,10 +217,10 @@ impl SledLogStore {
             let body = self.verify(&key, &value)?;
             let mut reader = Reader::new(&body);
             let entry = decode_entry(&mut reader).and_then(|entry| reader.finish().map(|()| entry));
-            let entry = entry.map_err(|error| self.damaged("an entry", error))?;
+            let entry = entry.map_err(|error| self.damaged("a Raft log entry", error))?;
             let expected = entries.last().map_or(truncated, |last| last.index) + 1;
             if entry.index != expected || key[..] != entry_key(entry.index) {
-                return Err(self.damaged("the log", format!("entry {expected} is missing")));
+                return Err(self.damaged("the Raft log", format!("entry {expected} is missing")));
             }
             entries.push(entry);
         }
@@ -239,7 +240,7 @@ impl SledLogStore {
         };
         read(&mut reader)
             .map(Some)
-            .map_err(|error| self.damaged("the vote", error))
+            .map_err(|error| self.damaged("the Raft vote file", error))
     }
 
     /// Durably writes the term and vote of `hard_state` to the `vote` file, if they have changed.
@@ -264,7 +265,7 @@ impl SledLogStore {
         let Some(value) = self.get(HARD_STATE_KEY)? else {
             return Ok(HardState::default());
         };
-        decode_hard_state(&mut Reader::new(&value)).map_err(|error| self.damaged("the hard state", error))
+        decode_hard_state(&mut Reader::new(&value)).map_err(|error| self.damaged("the Raft hard state", error))
     }
 
     /// Returns whether the log has neither a vote nor entries, as in a newly created data directory. Only such a
@@ -294,8 +295,8 @@ impl LogStore for SledLogStore {
         let mut hard_state = self.read_hard_state()?;
         if self.vote.0 < hard_state.term {
             if !self.is_untouched()? {
-                let why = format!("it is of term {}, the log of term {}", self.vote.0, hard_state.term);
-                return Err(self.damaged("the vote", why));
+                let why = format!("it has term {}, but the log has term {}", self.vote.0, hard_state.term);
+                return Err(self.damaged("the Raft vote file", why));
             }
             self.persist_vote(&hard_state)?;
         }
@@ -307,15 +308,15 @@ impl LogStore for SledLogStore {
             }
             None => Ok((0, 0)),
         };
-        let truncated = truncated.map_err(|error| self.damaged("the start of the log", error))?;
+        let truncated = truncated.map_err(|error| self.damaged("the start of the Raft log", error))?;
         let entries = self.read_entries(truncated.0)?;
         let snapshot = snapshot_file::load_head(&self.dir)?;
         let index = snapshot.get_metadata().index;
         let term = snapshot.get_metadata().term;
         if index < truncated.0 {
             return Err(self.damaged(
-                "the snapshot",
-                format!("it ends at {index}, the log begins after {}", truncated.0),
+                "the Raft snapshot",
+                format!("it ends at index {index}, but the log starts after index {}", truncated.0),
             ));
         }
         let last = entries.last().map_or(truncated.0, |entry| entry.index);
@@ -339,8 +340,8 @@ impl LogStore for SledLogStore {
             });
         }
         if hard_state.commit > last {
-            let why = format!("it ends at {last}, though {} was committed", hard_state.commit);
-            return Err(self.damaged("the log", why));
+            let why = format!("it ends at index {last}, but index {} was committed", hard_state.commit);
+            return Err(self.damaged("the Raft log", why));
         }
         self.bounds = (truncated.0, last);
         Ok(LogContents {
@@ -474,10 +475,10 @@ fn to_log_error(path: &Path, error: sled::Error) -> LogError {
     let path = path.display();
     match error {
         sled::Error::Io(source) if is_locked(&source) => LogError::Io {
-            what: format!("{path} is in use: is this metadata server running already?"),
+            what: format!("{path} is locked by another process: check whether this metadata server is already running"),
             source,
         },
-        sled::Error::Io(source) => LogError::io(format!("use {path}"), source),
+        sled::Error::Io(source) => LogError::io(format!("can't access {path}"), source),
         other => LogError::damaged(format!("{path} ({other})")),
     }
 }
@@ -675,7 +676,7 @@ mod tests {
         });
         assert!(error.contains("snapshot") && error.contains("checksum"), "{error}");
         let error = tampered(|store| std::fs::remove_file(store.dir.join("snapshot")).unwrap());
-        assert!(error.contains("the snapshot"), "{error}");
+        assert!(error.contains("the Raft snapshot"), "{error}");
         let error = tampered(|store| {
             let mut value = Vec::new();
             value.put_u16(9);
@@ -736,10 +737,10 @@ mod tests {
         drop(store);
         std::fs::remove_dir_all(dir.path().join("log")).unwrap();
         let error = SledLogStore::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("it is gone, though there was one"), "{error}");
+        assert!(error.contains("it existed before, but is now missing"), "{error}");
 
         let error = tampered(|store| std::fs::remove_file(store.dir.join("vote")).unwrap());
-        assert!(error.contains("the vote"), "{error}");
+        assert!(error.contains("the Raft vote file"), "{error}");
         let error = tampered(|store| {
             let mut batch = Batch::default();
             put_hard_state(&mut batch, &hard_state(9, 5));

@@ -45,7 +45,7 @@ impl SnapshotWriteTask {
         let flag = is_cancelled.clone();
         let work = move || write(&dir, &snapshot, Some(&state), Some(&flag)).map(|()| snapshot);
         let thread = thread::Builder::new().name("snapshot".into()).spawn(work);
-        let thread = Some(thread.map_err(|error| LogError::io("start a thread", error))?);
+        let thread = Some(thread.map_err(|error| LogError::io("can't start a thread", error))?);
         Ok(SnapshotWriteTask { thread, is_cancelled })
     }
 
@@ -100,14 +100,14 @@ fn create(
         fill(&mut PacedWriter::new(&file, is_cancelled))?;
         file.sync_all()
     });
-    written.map_err(|error| LogError::io(format!("write {}", path.display()), error))
+    written.map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
 /// Saves another member's snapshot file from `input` to `snapshot.received` in `dir`, and decodes it.
 pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<ReceivedSnapshot, LogError> {
     let path = dir.join(RECEIVED);
     let stored = create(&path, None, |out| io::copy(input, out).map(drop));
-    let unusable = |error| LogError::io("read what was sent", io::Error::other(error));
+    let unusable = |error| LogError::io("can't read the received Raft snapshot", io::Error::other(error));
     let received = stored.and_then(|()| read(&path).map(Box::new).map_err(unusable));
     // Remove the file on failure: a partial file that has filled the disk would make log writes fail.
     received.inspect_err(|_| drop(fs::remove_file(&path)))
@@ -119,7 +119,7 @@ pub(super) fn rename_into_place(dir: &Path, name: &str) -> Result<(), LogError> 
     let old = File::open(&path);
     let renamed = fs::rename(dir.join(name), &path).and_then(|()| File::open(dir)?.sync_all());
     drop_in_background(old);
-    renamed.map_err(|error| LogError::io(format!("write {}", path.display()), error))
+    renamed.map_err(|error| LogError::io(format!("can't write {}", path.display()), error))
 }
 
 /// Reads Raft's snapshot record from the head of the snapshot file. Returns an empty snapshot if there is no file.
@@ -165,7 +165,7 @@ fn read_head(file: &mut File) -> Result<Snapshot, StateError> {
 fn to_log_error(dir: &Path, error: StateError) -> LogError {
     let path = dir.join(CURRENT).display().to_string();
     match error {
-        StateError::Io(why) => LogError::io(format!("read {path}"), io::Error::other(why)),
+        StateError::Io(why) => LogError::io(format!("can't read {path}"), io::Error::other(why)),
         StateError::Level(error) => LogError::Level(path, error),
         StateError::Format(_) => LogError::Foreign {
             what: format!("{path}: {error}"),
@@ -200,7 +200,7 @@ impl<'a> PacedWriter<'a> {
 impl Write for PacedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
-            return Err(io::Error::other("the file is no longer wanted"));
+            return Err(io::Error::other("the Raft snapshot file is no longer needed"));
         }
         if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
             self.flush()?;

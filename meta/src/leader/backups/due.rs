@@ -122,7 +122,7 @@ pub(crate) fn stalled(state: &State, now_ms: u64) -> Vec<FinishJob> {
     });
     let why = Refusal::new(
         Code::GroupWaits,
-        "the volume's devices do not confirm the snapshot: see `cairn status`",
+        "the volume's devices have not confirmed the snapshot: see `cairn status`",
     );
     let end = Box::new(JobResult {
         failure: Some(why.into()),

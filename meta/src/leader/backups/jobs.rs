@@ -38,7 +38,7 @@ impl Leader {
         cx.check_leader()?;
         if request.stores.len() > STORES_MAX || request.jobs.len().max(request.queries.len()) > PAGE_MAX {
             return Err(invalid(format!(
-                "a mover has at most {STORES_MAX} stores, and a few jobs"
+                "the mover reported more than {STORES_MAX} stores, or too many jobs"
             )));
         }
         request.stores.iter().try_for_each(|name| check_store_name(name))?;
@@ -69,7 +69,7 @@ impl Leader {
     pub fn assign_jobs(&mut self, cx: &Context<'_>, id: &MoverId) -> Result<AttendResponse, Refusal> {
         cx.check_leader()?;
         // Return an error, because an empty response would make the mover stop its jobs.
-        let unknown = || Refusal::new(cairn_api::Code::Busy, "the leader has changed: report again");
+        let unknown = || Refusal::new(cairn_api::Code::Busy, "the metadata leader changed: send the report again");
         let stores = self.backups.movers.get(id).ok_or_else(unknown)?.stores.clone();
         // Assign nothing if the state may be an old copy: it could contain a deletion that has since been cancelled.
         let is_sure = self.view(cx).check_ids_are_new().is_ok();

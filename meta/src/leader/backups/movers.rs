@@ -139,7 +139,7 @@ impl Movers {
         if self.all.len() >= MOVERS_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
-                format!("a cluster has at most {MOVERS_MAX} movers: stop some"),
+                format!("a cluster supports at most {MOVERS_MAX} backup movers: stop some of them"),
             ));
         }
         let is_able = |job: &u64| {

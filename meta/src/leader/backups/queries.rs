@@ -53,7 +53,7 @@ impl Queries {
         }
         if self.0.len() >= QUERIES_MAX.0 || self.0.values().filter(|it| it.by.name == by.name).count() >= QUERIES_MAX.1
         {
-            return Err(Refusal::new(Code::Busy, "many backups are being listed: try again"));
+            return Err(Refusal::new(Code::Busy, "too many backup list requests are in progress: try again"));
         }
         self.0.insert(
             new_id,

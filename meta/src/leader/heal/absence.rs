@@ -70,9 +70,9 @@ fn absence_update(
         absent_ms: u64::try_from(absence.as_millis()).unwrap_or(u64::MAX),
         cause: match served {
             _ if unresponsive == device.unresponsive => String::new(),
-            Some(served) => format!("up for {} s without a pause", served.as_secs()),
-            None if view.is_alive(device.node, now) => "its node is up, and does not serve it".to_string(),
-            None => "its node is down".to_string(),
+            Some(served) => format!("up continuously for {} s", served.as_secs()),
+            None if view.is_alive(device.node, now) => "the device's node is up, but is not serving the device".to_string(),
+            None => "the device's node is down".to_string(),
         },
     })
 }

@@ -137,7 +137,7 @@ impl Observations {
         {
             return Ok(());
         }
-        let message = format!("`{principal}` has no task to repair volume {volume}: attach it as a client");
+        let message = format!("`{principal}` was not assigned to repair volume {volume}: attach the volume as a regular client");
         Err(Refusal::new(Code::Denied, message))
     }
 

@@ -357,7 +357,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
             }
         };
         let cause = match standings.refuses(id, &lost) {
-            true => "its replica can't be compared with the others".to_string(),
+            true => "the replica on the device can't be compared with the other replicas".to_string(),
             false => loss_reason(state, view, standings, group, &lost, now),
         };
         let volume = id.volume;
@@ -395,24 +395,24 @@ pub(super) fn loss_reason(
     now: Time,
 ) -> String {
     if state.keeps_newer_copy(device) {
-        return "it keeps a replica that may be newer".to_string();
+        return "the device holds a replica that may have newer data".to_string();
     }
     if group.is_placeholder(device) {
-        return "it was absent when the volume was created".to_string();
+        return "the device was down when the volume was created".to_string();
     }
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
-            true => "it is to hold nothing".to_string(),
-            false if is_full(state, standings, device) => "it is full".to_string(),
-            false => "the group has all its replicas on others".to_string(),
+            true => "the device is being drained".to_string(),
+            false if is_full(state, standings, device) => "the device is full".to_string(),
+            false => "the group already has all its replicas on other devices".to_string(),
         };
     }
     match state.devices().get(device).map(|device| device.state) {
-        Some(DeviceState::Failed) => "it can't acknowledge writes".to_string(),
-        Some(DeviceState::Replaced) => "it was formatted anew".to_string(),
-        Some(DeviceState::Removed) => "it was taken out".to_string(),
+        Some(DeviceState::Failed) => "the device can't complete writes".to_string(),
+        Some(DeviceState::Replaced) => "the device was reformatted".to_string(),
+        Some(DeviceState::Removed) => "the device was removed".to_string(),
         _ => format!(
-            "it was down for {} s",
+            "the device was down for {} s",
             view.absence(device, &state.devices()[device], now).as_secs()
         ),
     }

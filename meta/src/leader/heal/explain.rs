@@ -200,9 +200,9 @@ impl Explainer<'_> {
         if reachable_replicas(&state.volumes()[&id.volume], &state.groups()[&id], self.availability).is_none() {
             return diagnosis(
                 "too-few-replicas",
-                "too few replicas are within reach to know the newest data",
+                "too few replicas are reachable to determine which data is the newest",
             )
-            .advise("Bring back the nodes and devices that `cairn status` names");
+            .advise("Bring the nodes and devices that `cairn status` lists as down back online");
         }
         match case {
             ReplicaProblem::Repair(repair) => self
@@ -211,33 +211,33 @@ impl Explainer<'_> {
             ReplicaProblem::Drained => {
                 let turn = diagnosis(
                     "queued",
-                    format!("it waits for its turn: drains move {DRAINS_MAX} replicas at once"),
+                    format!("the move is queued: drains move at most {DRAINS_MAX} replicas at a time"),
                 );
-                self.explain_move(id, device, "its device is drained", turn)
+                self.explain_move(id, device, "the replica's device is being drained", turn)
             }
             ReplicaProblem::Misplaced => {
                 let turn = match ActiveMoves::new(state, self.availability).has_repairs {
                     _ if state.settings().balance_paused => {
                         diagnosis("paused", "balancing is paused").advise("Run `cairn balance resume`")
                     }
-                    true => diagnosis("queued", "it waits for repairs and drains"),
-                    false => diagnosis("queued", "it waits for its turn"),
+                    true => diagnosis("queued", "the move is waiting for repairs and drains to finish"),
+                    false => diagnosis("queued", "the move is queued behind other moves"),
                 };
                 self.explain_move(
                     id,
                     device,
-                    "its device does not fit the volume's medium or profile",
+                    "the replica's device does not match the volume's medium or profile",
                     turn,
                 )
             }
             ReplicaProblem::Uncompared(percent) => diagnosis(
                 "comparing",
-                format!("its client compares the replicas ({percent} % done)"),
+                format!("the volume's client is comparing the replicas ({percent} % done)"),
             ),
             ReplicaProblem::Damaged => self.explain_no_client(id.volume).unwrap_or_else(|| {
                 diagnosis(
                     "damaged",
-                    "its node has damaged blocks of the volume, which the client repairs from other replicas",
+                    "the replica's node has corrupt blocks of this volume; the client repairs them from other replicas",
                 )
             }),
         }
@@ -258,12 +258,12 @@ impl Explainer<'_> {
         );
         match *want {
             MembershipChange::Remove(member) if member == device => {
-                Some(diagnosis("surplus", "the group does not need it, and releases it"))
+                Some(diagnosis("surplus", "the replica is no longer needed and is being removed from its group"))
             }
             MembershipChange::Replace(member) | MembershipChange::Move(member) if member == device => {
                 let turn = format!(
-                    "it is number {} in the queue for another device. {} rebuilds run, of at most {}, and \
-                     {} on one device",
+                    "the replica is number {} in the queue for a new device. {} rebuilds are running; the limit is \
+                     {} in total and {} per device",
                     place + 1,
                     self.queue.in_progress,
                     REBUILDS_MAX.0,
@@ -278,7 +278,7 @@ impl Explainer<'_> {
     fn explain_move(&mut self, id: GroupId, device: DeviceId, cause: &str, turn: Diagnosis) -> Diagnosis {
         match healthy_groups(self.state, self.availability, [&id]).next() {
             Some(_) => self.explain_search(id, device, cause, turn),
-            None => diagnosis("queued", format!("{cause}; another replica of its group comes first")),
+            None => diagnosis("queued", format!("{cause}; another replica of the same group is handled first")),
         }
     }
 
@@ -291,7 +291,7 @@ impl Explainer<'_> {
         let (obstacles, examples) = self.spares.obstacles(&vacancy, |it| self.queue.has_free_slot(it));
         let found = match obstacles.fitting > 0 || examples.contains_key(&Obstacle::Busy) {
             true => turn,
-            false => diagnosis("no-place", format!("no device can take the replica: {obstacles}"))
+            false => diagnosis("no-place", format!("no device can hold the replica: {obstacles}"))
                 .advise(self.suggest_remedy(id, &examples)),
         };
         let message = format!("{cause}; {}", found.message);
@@ -316,8 +316,8 @@ impl Explainer<'_> {
                 Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
                 Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
                 Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),
-                Obstacle::Down => format!("bring back {}", state.describe_device(id)),
-                Obstacle::Full | Obstacle::NoRoom => "delete what is not needed".to_string(),
+                Obstacle::Down => format!("bring {} back online", state.describe_device(id)),
+                Obstacle::Full | Obstacle::NoRoom => "delete unneeded volumes and snapshots".to_string(),
                 Obstacle::Labels => {
                     format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
                 }
@@ -340,18 +340,19 @@ impl Explainer<'_> {
         let device = &repair.device;
         match (repair.state, repair.remaining_ms) {
             (RepairState::AwaitingReturn, None) => {
-                diagnosis("maintenance", "its node is in maintenance, so nothing is rebuilt")
+                diagnosis("maintenance", "the replica's node is in maintenance, so the replica is not rebuilt")
             }
             (RepairState::AwaitingReturn, Some(ms)) => diagnosis(
                 "device-down",
                 format!(
-                    "its device is down. Cairn waits {} s more before it looks for another",
+                    "the replica's device is down. Cairn waits another {} s before rebuilding the replica on a \
+                     different device",
                     ms / 1000
                 ),
             )
-            .advise(format!("Bring back {}", state.describe_device(device))),
+            .advise(format!("Bring {} back online", state.describe_device(device))),
             _ if self.availability.is_up(device) && state.devices()[device].fullness() == Fullness::Full => {
-                diagnosis("device-full", "its device is full").advise("Add a device, or delete what is not needed")
+                diagnosis("device-full", "the replica's device is full").advise("Add a device, or delete unneeded volumes and snapshots")
             }
             (RepairState::Comparing | RepairState::Copying, _) => {
                 diagnosis("copying", self.describe_progress(id, repair))
@@ -360,10 +361,11 @@ impl Explainer<'_> {
                 diagnosis(
                     "awaits-client",
                     match self.availability.is_lost(device) {
-                        true => "its device is lost. The volume's client ejects it, and then it gets another device",
+                        true => "the replica's device is lost. The volume's client will mark the replica out of sync, and it \
+                         will then be rebuilt on another device",
                         false => {
-                            "the volume's client fills it when it has reached the device. \
-                         It fills a few replicas at a time"
+                            "the volume's client will resync the replica once it has connected to the device. It resyncs \
+                         only a few replicas at a time"
                         }
                     },
                 )
@@ -381,11 +383,11 @@ impl Explainer<'_> {
             .map(|it| format!(" of {}", ByteSize(it)));
         let rate = repair.bytes_per_second.map(|rate| format!(" at {}/s", ByteSize(rate)));
         let limit = match self.state.volumes()[&id.volume].is_held_for_guest() {
-            true => "Its client lowers the pace while copies slow its guests down",
-            false => "The devices set the pace, and serve guests first",
+            true => "The client throttles the copy while it slows down guest I/O",
+            false => "The rate is limited by the devices, which give priority to guest I/O",
         };
         format!(
-            "it is being filled: {copied}{}{}. {limit}",
+            "data is being copied to the replica: {copied}{}{}. {limit}",
             size.unwrap_or_default(),
             rate.unwrap_or_default()
         )
@@ -403,18 +405,19 @@ impl Explainer<'_> {
             .filter(|(until, _)| *until > now && !volume.is_held_for_guest())
         {
             let seconds = until.saturating_since(now).as_secs();
-            let message = format!("the last repair worker made no progress. The next one comes in {seconds} s");
+            let message = format!("the last repair worker made no progress. The next attempt starts in {seconds} s");
             return Some(
                 diagnosis("repair-worker-paused", message)
-                    .advise("Check the network between the nodes, and their logs"),
+                    .advise("Check the network between the nodes, and the nodes' logs"),
             );
         }
         let worker = view.tasks.get(&id).and_then(|task| self.state.node(task.node).ok());
         let message = match (&volume.holder, worker) {
             (Some(holder), _) if holder.repair_worker || view.is_held(id, self.state, now) => return None,
-            (_, Some(node)) => format!("node `{}` is about to attach the volume as a repair worker", node.name),
-            (Some(_), None) => "its client does not answer. A repair worker takes over after a minute".to_string(),
-            (None, None) => format!("the volume waits for a repair worker. A node runs {REPAIRS_PER_NODE_MAX} at once"),
+            (_, Some(node)) => format!("node `{}` is about to attach the volume to repair it", node.name),
+            (Some(_), None) => "the volume's client is not responding. A storage node takes over the repair after a minute".to_string(),
+            (None, None) => format!("the volume is waiting for a storage node to repair it. Each node runs at most \
+                 {REPAIRS_PER_NODE_MAX} repairs at a time"),
         };
         Some(diagnosis("awaits-repair-worker", message))
     }

@@ -142,7 +142,7 @@ pub(super) fn reinstatements(
             let to = spares.choose_uncached(&spares.vacancy(id, *from).for_late_replica(), may)?;
             Some((*from, to))
         });
-        let cause = "blocks of the volume are damaged, and it may have them";
+        let cause = "the volume has corrupt blocks, and the target device may have intact copies of them";
         commands.extend(chosen.map(|places| begin(load, id, group, places, cause)));
     }
     commands

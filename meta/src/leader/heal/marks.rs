@@ -212,7 +212,7 @@ impl Observations {
             if group.epoch < change.epoch {
                 return Err(Refusal::new(
                     Code::Busy,
-                    format!("group {id} has no epoch {} yet: try again", change.epoch),
+                    format!("group {id} has not reached epoch {} yet: try again", change.epoch),
                 ));
             }
             let mut are_synced = true;
@@ -313,7 +313,7 @@ impl Observations {
                 .holder
                 .as_ref()
                 .map(|holder| holder.principal.as_str());
-            tracing::warn!(group = %id, device = %joiner, client, "a new replica differs from the snapshots: check the client");
+            tracing::warn!(group = %id, device = %joiner, client, "snapshot data on a new replica does not match the other replicas: check the client that copied it");
         }
         Some(query.expected.is_some() && response.frozen >= walk.cut)
     }

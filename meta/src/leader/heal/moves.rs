@@ -149,7 +149,7 @@ fn drains(
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = spares.choose(&spares.vacancy(id, from), |device| has_free_slot(load, device));
-        commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "it is to hold nothing")));
+        commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "the device is being drained")));
     }
     commands
 }
@@ -192,7 +192,8 @@ fn spreads(
             Some((*from, spares.choose_uncached(&vacancy, able)?))
         });
         if let Some(places) = chosen {
-            let cause = "it stands close to another replica, and there is room further away";
+            let cause = "spreading replicas: this one shares a host, rack or room with another, and a device further away \
+                 has free space";
             commands.push(begin(load, id, group, places, cause));
         }
     }
@@ -293,7 +294,7 @@ fn cancellations(
                 epoch: group.epoch,
                 lost: moving.to,
                 spare: None,
-                cause: "the replica stays where it is".to_string(),
+                cause: "the move was cancelled; the replica stays on its current device".to_string(),
             })
         })
 }

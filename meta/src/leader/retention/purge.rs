@@ -52,13 +52,13 @@ impl PlanInputs<'_> {
             let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
             if let Some(stay) = volume.trash.filter(|_| !volume.is_retained()) {
                 let is_due = is_over(stay.until_ms) && volume.history.locked_until_ms().is_none();
-                return Vec::from_iter(is_due.then(|| self.delete((*id, None), "its time in the trash was over")));
+                return Vec::from_iter(is_due.then(|| self.delete((*id, None), "the trash retention period expired")));
             }
             let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
-            let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "it has expired".to_string())));
+            let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "the snapshot expired".to_string())));
             for (name, schedule) in self.state.snapshot_schedules(volume) {
                 let surplus = self.by_priority(*id, name).skip(schedule.keep as usize);
-                let cause = || format!("schedule `{name}` keeps {}", schedule.keep);
+                let cause = || format!("schedule `{name}` keeps only the newest {}", schedule.keep);
                 outdated.extend(
                     surplus
                         .filter(|(_, it)| !it.is_cloned())
@@ -100,7 +100,7 @@ impl PlanInputs<'_> {
             visited += self.state.groups_on(id).len();
             let mut lacking = lacking(device);
             let message = self.state.describe_device(id);
-            let cause = format!("{message} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
+            let cause = format!("{message} had less than {ROOM_FREE_PERCENT} % free space, and purge-when-full is enabled");
             for (victim, bytes) in self
                 .victims_on(id)
                 .filter(|((volume, _), _)| is_confirmed(*volume, device))

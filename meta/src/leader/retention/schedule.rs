@@ -64,14 +64,14 @@ impl Scheduler {
                 Progress::Done => return false,
                 Progress::Waiting(_) if now < *until => return true,
                 Progress::Waiting(what) => {
-                    Refusal::new(cairn_api::Code::Timeout, format!("it has waited too long for {what}"))
+                    Refusal::new(cairn_api::Code::Timeout, format!("timed out waiting for {what}"))
                 }
                 Progress::Refused(refusal) => refusal,
             };
             failures.extend(
                 volumes
                     .get(id)
-                    .map(|volume| format!("no scheduled snapshot of `{}`: {}", volume.name, why.message)),
+                    .map(|volume| format!("scheduled snapshot of volume `{}` failed: {}", volume.name, why.message)),
             );
             self.failing
                 .insert(*id, (now + Duration::from_millis(SCHEDULE_PAUSE_MS), why));

@@ -79,8 +79,8 @@ impl Freeze {
             let guest = volume.guests.named().filter(|guest| guest.process.is_some());
             let Some((holder, guest)) = holder.zip(guest) else {
                 let why = holder.map_or(
-                    "no guest uses the volume",
-                    |_| "Cairn does not know its guest's process",
+                    "no guest is using the volume",
+                    |_| "the process id of the volume's guest is unknown",
                 );
                 without_order.insert(*id, why.to_string());
                 continue;
@@ -118,7 +118,7 @@ impl Freeze {
         if is_late {
             outstanding
                 .by_ref()
-                .for_each(|order| order.fail("the guest or its host did not answer in time"));
+                .for_each(|order| order.fail("the guest or its host did not respond in time"));
         }
         outstanding.next().is_some()
     }
@@ -139,7 +139,7 @@ impl Freeze {
                 if let Some(FreezeResponse::Failed(why)) = &order.response {
                     unfrozen.insert(*id, why.clone());
                 } else if state.volumes().get(id).is_none_or(|volume| volume.guests.turn != *turn) {
-                    unfrozen.insert(*id, "a guest has taken the volume meanwhile".to_string());
+                    unfrozen.insert(*id, "a guest attached the volume while the snapshot was being taken".to_string());
                 }
             }
         }
@@ -151,7 +151,7 @@ impl Freeze {
     pub(super) fn attempt_ended(&mut self) {
         for order in &mut self.orders {
             if order.thaws && !matches!(order.response, Some(FreezeResponse::Failed(_))) {
-                order.fail("the snapshot had to be repeated after the thaw");
+                order.fail("the snapshot had to be retried after the guest's file systems were thawed");
             }
         }
     }

@@ -78,13 +78,13 @@ impl Job {
             let what = self
                 .freeze
                 .as_ref()
-                .map_or("its turn", |_| "the hosts that freeze the guests");
+                .map_or("earlier snapshot operations to finish", |_| "the hosts to freeze the guests' file systems");
             return Progress::Waiting(what.to_string());
         };
         Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
             Some(holder) => format!("{}, which has attached volume `{}`", holder.address, volume.name),
             None => format!(
-                "a repair worker that makes the replicas of volume `{}` equal",
+                "a repair worker to synchronize the replicas of volume `{}`",
                 volume.name
             ),
         })
@@ -197,13 +197,14 @@ impl Job {
                 self.end_attempt(turn);
             }
             NextStep::ResumedEarly => {
-                let message = "the clients of the volumes answer too slowly for snapshots of one instant: try again, or \
-                             take them one by one";
+                let message = "the volumes' clients respond too slowly to take all snapshots at the same instant: try again, \
+                     or snapshot the volumes one by one";
                 return Err(Refusal::new(Code::NotAtOneInstant, message));
             }
             NextStep::GroupBlocked(id, group) => {
                 let name = &turn.state.volumes()[&id].name;
-                let message = format!("group {group} of volume `{name}` waits for its replicas: see `cairn status`");
+                let message = format!("group {group} of volume `{name}` is waiting for its replicas to become available: see `cairn \
+                     status`");
                 return Err(Refusal::new(Code::GroupWaits, message));
             }
         }

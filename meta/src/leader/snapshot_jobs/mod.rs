@@ -186,7 +186,7 @@ impl SnapshotJobs {
                 .values()
                 .filter(|job| job.by.as_ref().map(|by| &by.name) == name);
             if self.jobs.len() >= JOB_REQUESTS_MAX.0 || own.count() >= JOB_REQUESTS_MAX.1 {
-                return Progress::Refused(Refusal::new(Code::Busy, "many snapshots are being taken: try again"));
+                return Progress::Refused(Refusal::new(Code::Busy, "too many snapshots are in progress: try again"));
             }
         }
         let job = self
@@ -196,7 +196,7 @@ impl SnapshotJobs {
         if job.request != request {
             return Progress::Refused(Refusal::new(
                 Code::InvalidArgument,
-                "another request has this id: generate a new one",
+                "this request id was already used by a different request: generate a new one",
             ));
         }
         job.polled_at = now;

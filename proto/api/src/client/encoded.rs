@@ -49,7 +49,9 @@ pub(super) fn send(
 pub(super) fn decode<T: prost::Message + Default>(response: Bytes) -> Result<T, ClientError> {
     T::decode(response).map_err(|error| ClientError {
         code: Code::Internal,
-        message: format!("the answer of a metadata server can't be read ({error}): is it of another version?"),
+        message: format!(
+            "can't decode the response from a metadata server ({error}): check whether it runs a different version"
+        ),
         outcome_unknown: true,
     })
 }

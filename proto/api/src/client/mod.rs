@@ -48,7 +48,10 @@ pub type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Error returned by a call to the metadata servers.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{message}{}", if *.outcome_unknown { " (it may have been done all the same: look before you ask again)" } else { "" })]
+#[error(
+    "{message}{}",
+    if *.outcome_unknown { " (the operation may still have been applied: check before you retry)" } else { "" }
+)]
 pub struct ClientError {
     /// Stable, machine-readable error code.
     pub code: Code,
@@ -417,7 +420,7 @@ impl MetaClient {
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| ClientError {
             code: Code::InvalidArgument,
-            message: format!("`{address}` is not the address of a metadata server: write host:port"),
+            message: format!("`{address}` is not a valid metadata server address: use host:port"),
             outcome_unknown: false,
         })?;
         let channel = endpoint.connect_with_connector_lazy(Connector::new(self.identity(), key));
@@ -486,13 +489,13 @@ fn certificate_error(status: &Status, address: &str) -> Option<ClientError> {
                 ours: *theirs,
                 theirs: *ours,
             };
-            (Code::ForeignCluster, format!("{as_the_server_says} (asked {address})"))
+            (Code::ForeignCluster, format!("{as_the_server_says} (server {address})"))
         }
         _ => (
             Code::Impostor,
             format!(
-                "{address} is no metadata server of this cluster: nothing was sent; find out who listens there, \
-                 or ask for a new credential if the root was replaced"
+                "{address} failed to authenticate as a metadata server of this cluster, so no request was sent: \
+                 check which process listens there, or get a new credential if the cluster's root CA was replaced"
             ),
         ),
     };
@@ -516,13 +519,16 @@ fn error_of(status: &Status, address: &str) -> ClientError {
         },
         None if status.code() == tonic::Code::Unimplemented => ClientError {
             code: Code::Unreachable,
-            message: format!("{address} answers, but does not know this call: does it run another version of Cairn?"),
+            message: format!(
+                "{address} does not support this API call: check whether it runs a different version of Cairn"
+            ),
             outcome_unknown: false,
         },
         None => ClientError {
             code: Code::Unreachable,
             message: format!(
-                "no metadata server answers at {address} ({}): is it running, and is the address right?",
+                "the metadata server at {address} is unreachable ({}): check that it is running and that the address \
+                 is correct",
                 root_cause(status)
             ),
             outcome_unknown: false,
@@ -544,7 +550,10 @@ fn root_cause(status: &Status) -> String {
 fn no_response(address: &str) -> ClientError {
     ClientError {
         code: Code::Timeout,
-        message: format!("the metadata server at {address} did not answer in time: is a majority of them running?"),
+        message: format!(
+            "the request to the metadata server at {address} timed out: check that a majority of the metadata \
+             servers are running"
+        ),
         outcome_unknown: false,
     }
 }
@@ -552,7 +561,7 @@ fn no_response(address: &str) -> ClientError {
 fn no_endpoints() -> ClientError {
     ClientError {
         code: Code::Unreachable,
-        message: "no metadata server is known: give at least one address".to_string(),
+        message: "no metadata server is configured: specify at least one address".to_string(),
         outcome_unknown: false,
     }
 }

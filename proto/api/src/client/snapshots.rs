@@ -53,7 +53,7 @@ fn is_done(what: &str, waits_for: Option<&str>, is_late: bool) -> Result<bool, C
     };
     Err(ClientError {
         code: Code::Timeout,
-        message: format!("the {what} still waits for {waits_for}: see `cairn status`"),
+        message: format!("timed out: the {what} is still waiting for {waits_for}; see `cairn status`"),
         outcome_unknown: true,
     })
 }

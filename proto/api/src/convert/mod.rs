@@ -18,7 +18,7 @@ use crate::{admin, internal};
 
 /// Error: a device UUID in a protobuf message is not 16 bytes long. Holds the actual length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a device's UUID has {0} bytes, not 16")]
+#[error("invalid device UUID: {0} bytes long, expected 16")]
 pub struct UuidLengthError(pub usize);
 
 impl From<DeviceId> for internal::DeviceId {

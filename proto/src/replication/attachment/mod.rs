@@ -128,13 +128,13 @@ impl Coordinator {
     ) -> Result<Coordinator, &'static str> {
         let stripes = usize::from(settings.layout.stripes());
         if !(stripes..=GROUPS_PER_VOLUME_MAX.into()).contains(&groups.len()) {
-            return Err("there is not one configuration for each group");
+            return Err("the number of group configurations does not match the volume's number of groups");
         }
         if let Some(problem) = groups.iter().find_map(GroupConfig::validation_error) {
             return Err(problem);
         }
         if settings.quorums.write_quorum == 0 || grant.capability.generation != grant.generation {
-            return Err("the grant or the write quorum is not valid");
+            return Err("the volume's attachment or write quorum is invalid");
         }
         let mut coordinator = Coordinator {
             cx: Context::new(settings, grant, limits),

@@ -206,7 +206,10 @@ impl Coordinator {
             }
             (Purpose::Device(_, DeviceQuery::Release), Message::Released(_)) => {}
             (purpose, message) => {
-                let reason = format!("it answered {purpose:?} with {}", message.name());
+                let reason = format!(
+                    "protocol error: the device responded to request {purpose:?} with {}",
+                    message.name()
+                );
                 self.cx.log_refusal(m, reason);
                 self.request_lost(m, slot, purpose, ReadFailure::RetryLater);
             }

@@ -295,7 +295,10 @@ impl Group {
         let is_long = page.next.is_some();
         if !has_only_known_views(&page, &cx.views.table) || !reconcile.streams[i].take(page) {
             let m = self.replicas[slot].member;
-            cx.log_refusal(m, "it listed its blocks out of order, or in unknown views".to_string());
+            cx.log_refusal(
+                m,
+                "protocol error: the device listed blocks out of order, or in unknown snapshots".to_string(),
+            );
             return self.reconcile_lost(cx);
         }
         if is_long {

@@ -115,7 +115,13 @@ impl Group {
             (GroupQuery::Holes { id }, Message::Collected(page)) => self.holes_listed(cx, id, slot, &page),
             (GroupQuery::Fill { id }, Message::Durable(_)) => self.handle_flatten_response(cx, id, slot),
             (query, message) => {
-                cx.log_refusal(m, format!("it answered {query:?} with {}", message.name()));
+                cx.log_refusal(
+                    m,
+                    format!(
+                        "protocol error: the device responded to request {query:?} with {}",
+                        message.name()
+                    ),
+                );
                 self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
         }

@@ -126,7 +126,9 @@ impl Ring {
             .build(RING_ENTRIES)
             .or_else(|_| IoUring::builder().setup_cqsize(RING_COMPLETIONS).build(RING_ENTRIES))?;
         if !ring.params().is_feature_ext_arg() {
-            return Err(io::Error::other("waiting with a timeout needs Linux 5.11 or later"));
+            return Err(io::Error::other(
+                "io_uring waits with a timeout require Linux 5.11 or later",
+            ));
         }
         let mut ring = Ring {
             ring,
@@ -361,7 +363,10 @@ impl Drop for Ring {
         // The kernel may write to the buffers of operations in flight after the ring is closed, so they are leaked.
         // Their files can be closed: the kernel holds its own references, and starts nothing more.
         if !self.in_flight.is_empty() {
-            tracing::debug!(operations = self.in_flight.len(), "leaving operations in flight");
+            tracing::debug!(
+                operations = self.in_flight.len(),
+                "shutting down the I/O engine with operations still in flight"
+            );
             self.in_flight.drain().for_each(InFlight::leak_buffers);
         }
     }

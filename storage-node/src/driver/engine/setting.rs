@@ -97,7 +97,7 @@ impl fmt::Display for IoUringUnavailable {
                 "; a seccomp profile (as in Docker), a security module or `sysctl kernel.io_uring_disabled` blocks it"
             }
             Some(Errno::NOSYS) => "; a seccomp profile (as in Podman) blocks it, or the kernel was built without it",
-            Some(Errno::NOMEM) => "; the limit of locked memory (`ulimit -l`) is too low for it",
+            Some(Errno::NOMEM) => "; the locked memory limit (`ulimit -l`) is too low for io_uring",
             _ => "",
         })
     }

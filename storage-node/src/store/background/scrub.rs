@@ -149,9 +149,10 @@ impl Scrub {
         (from, blocks_max): (ScrubCursor, u32),
     ) {
         if blocks_max == 0 {
-            return cx
-                .io
-                .fail(ticket, StoreError::Invalid("a scrub checks at least one block"));
+            return cx.io.fail(
+                ticket,
+                StoreError::Invalid("a scrub request must cover at least one block"),
+            );
         }
         if self.active.is_some() {
             return cx.io.fail(ticket, StoreError::Busy);

@@ -208,7 +208,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
             ..
         } => {
             if *version == Version::ZERO {
-                return Err(StoreError::Invalid("a write has a version"));
+                return Err(StoreError::Invalid("a write must have a non-zero version"));
             }
             check_version(*version)?;
             match content {
@@ -216,7 +216,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
                     check_blocks(range)?;
                     if bytes.len() != range.bytes() || checksums.len() != range.count() as usize {
                         return Err(StoreError::Invalid(
-                            "bytes and checksums of a write are as many as its blocks",
+                            "the data length and checksum count of a write must match its block count",
                         ));
                     }
                 }
@@ -234,7 +234,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
                 .count();
             if blocks.len() != range.count() as usize || bytes.len() != data * BLOCK_BYTES {
                 return Err(StoreError::Invalid(
-                    "blocks and bytes of a copy are as many as its range says",
+                    "the block count and data length of a copy must match its range",
                 ));
             }
             blocks.iter().try_for_each(check_copied)
@@ -242,36 +242,40 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
         StoreRequest::CreateReplica { config: note, .. } | StoreRequest::PutNote { note, .. }
             if note.bytes.len() > NOTE_BYTES_MAX =>
         {
-            Err(StoreError::Invalid("a note is too long"))
+            Err(StoreError::Invalid(
+                "the metadata record to store with the replica is too long",
+            ))
         }
-        StoreRequest::CopyHole { block, .. } if !block.content.is_hole() => {
-            Err(StoreError::Invalid("only a hole is copied run-length"))
-        }
+        StoreRequest::CopyHole { block, .. } if !block.content.is_hole() => Err(StoreError::Invalid(
+            "a request to copy a hole must not contain data blocks",
+        )),
         StoreRequest::CopyHole { block, .. } => check_copied(block),
-        StoreRequest::SetViews { synced_through, .. } if synced_through.len() > SYNCED_MARKS_MAX => {
-            Err(StoreError::Invalid("a table has too many marks"))
-        }
+        StoreRequest::SetViews { synced_through, .. } if synced_through.len() > SYNCED_MARKS_MAX => Err(
+            StoreError::Invalid("the snapshot list has too many replica sync positions"),
+        ),
         _ => Ok(()),
     }
 }
 
 fn check_copied(block: &BlockState) -> Result<(), StoreError> {
     if block.version == Version::ZERO && matches!(block.content, Content::Data(_) | Content::Zero) {
-        return Err(StoreError::Invalid("content has a version"));
+        return Err(StoreError::Invalid(
+            "a copied block that was written must have a non-zero version",
+        ));
     }
     check_version(block.version)
 }
 
 fn check_version(version: Version) -> Result<(), StoreError> {
     if !version.is_storable() {
-        return Err(StoreError::Invalid("a version has 60 bits"));
+        return Err(StoreError::Invalid("a block version must fit in 60 bits"));
     }
     Ok(())
 }
 
 fn check_blocks(range: &BlockRange) -> Result<(), StoreError> {
     if range.count() > REQUEST_BLOCKS_MAX {
-        return Err(StoreError::Invalid("a request has at most 256 blocks of data"));
+        return Err(StoreError::Invalid("a request may contain at most 256 blocks of data"));
     }
     Ok(())
 }
@@ -367,7 +371,9 @@ impl Planner<'_> {
 
     fn plan_note(&self, subject: NoteSubject, note: &Note) -> Verdict {
         if subject.level() > self.cx.level {
-            return Verdict::Respond(Err(StoreError::Invalid("the note is of a later feature level")));
+            return Verdict::Respond(Err(StoreError::Invalid(
+                "the metadata record requires a newer feature level than the device has",
+            )));
         }
         if !self.cx.index.accepts_note(subject, note) {
             return Verdict::Respond(Ok(()));

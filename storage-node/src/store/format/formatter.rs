@@ -135,7 +135,7 @@ impl Formatter {
     pub fn handle_disk(&mut self, done: DiskCompletion) {
         self.in_flight -= 1;
         if let Err(error) = done.result {
-            let doing = "formatting it";
+            let doing = "formatting the device";
             self.failed.get_or_insert(OpenError::Device {
                 operation: doing,
                 error,

@@ -82,8 +82,8 @@ impl UnusedSpace {
 impl fmt::Display for UnusedSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.used {
-            DEVICE_BLOCKS_MAX => "a device holds just under 256 TiB at the most. Split it into partitions",
-            _ => "it has grown since it was formatted. Drain it and format it again",
+            DEVICE_BLOCKS_MAX => "the maximum device size is just under 256 TiB. Split the disk into partitions",
+            _ => "the device has grown since it was formatted. Drain and reformat it",
         };
         let size = cairn_proto::units::ByteSize(self.bytes());
         write!(f, "the last {size} of the device are not used: {why} to use all of it")
@@ -241,19 +241,19 @@ fn check_places(reader: &mut Reader<'_>, blocks: u64) -> Result<(), DecodeError>
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SuperblockError {
     /// The block does not start with the superblock's magic number.
-    #[error("it does not begin as a superblock")]
+    #[error("the block has no superblock magic number")]
     NoMagic,
     /// The block's CRC does not match.
-    #[error("its CRC is wrong")]
+    #[error("the superblock's CRC does not match")]
     Crc,
     /// The superblock has a format version that this program does not support.
-    #[error("it is of format {0}, this version reads {FORMAT}")]
+    #[error("the superblock has on-disk format {0}, but this version supports format {FORMAT}")]
     Format(u16),
     /// The superblock names an unknown checksum algorithm.
-    #[error("checksum algorithm {0} is not known")]
+    #[error("unknown checksum algorithm {0}")]
     Checksum(u8),
     /// The superblock has feature bits that this program does not support.
-    #[error("it has features {0:#x} that this version does not know")]
+    #[error("the superblock has feature flags {0:#x} that this version does not support")]
     Features(u64),
     /// A field has a value that is not allowed.
     #[error("{0}")]
@@ -361,7 +361,8 @@ pub fn probe(first: &[u8], last: &[u8], geometry: DiskGeometry) -> Probe {
     if valid().any(|superblock| superblock.identity != best.identity && superblock.sequence == best.sequence) {
         return Probe::Damaged {
             description:
-                "its superblocks name different devices: two devices were mixed, or one was copied over another"
+                "the superblock copies have different device IDs: two devices were mixed up, or one was copied over \
+                 another"
                     .to_string(),
         };
     }
@@ -379,7 +380,7 @@ fn probe_unusable(first: &[u8], last: &[u8], decoded: &[Result<Superblock, Super
     let errors: Vec<_> = ours.filter(|error| **error != SuperblockError::NoMagic).collect();
     if let Some(error) = errors.first() {
         return Probe::Damaged {
-            description: format!("no usable superblock is left; of the first one found, {error}"),
+            description: format!("no usable superblock is left (first copy found: {error})"),
         };
     }
     if first.iter().chain(last).all(|byte| *byte == 0) {
@@ -408,7 +409,7 @@ pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
     } else if has(0x8001, b"CD001") {
         "an ISO 9660 image"
     } else {
-        "data of something else in the MiB at its start or its end"
+        "unrecognized data in its first or last MiB"
     };
     Probe::Foreign {
         description: description.to_string(),
@@ -426,7 +427,7 @@ fn foreign_message(first: &[u8]) -> &'static str {
         .iter()
         .any(|place| has(place.0 as usize * BLOCK_BYTES, b"CAIRNCKP"))
     {
-        "what is left of a Cairn device whose formatting did not end"
+        "the remains of an interrupted Cairn format"
     } else if has(0, b"XFSB") {
         "an XFS file system"
     } else if has(512, b"LABELONE") {
@@ -440,7 +441,7 @@ fn foreign_message(first: &[u8]) -> &'static str {
     } else if has(510, &[0x55, 0xaa]) {
         "a boot sector or partition table"
     } else {
-        "data of something else"
+        "unrecognized data"
     }
 }
 

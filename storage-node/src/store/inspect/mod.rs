@@ -111,8 +111,8 @@ pub fn inspect(
     let map_copies = engine.cx.io.counters.map_copies_damaged;
     if map_copies > 0 {
         let description = format!(
-            "{map_copies} copies of pages of the free-space map are not what was written; the other ones are good, and the \
-             pages are written anew when the device is used"
+            "{map_copies} copies of free-space map pages are corrupt; the other copies are intact, and the pages are \
+             rewritten when the device is next used"
         );
         inspection.damage.add_metadata(DamageKind::MapPage, None, description);
     }
@@ -241,14 +241,18 @@ impl FixedBlocks {
         let copy = |(number, (place, block)): (usize, &(DeviceBlock, Result<Bytes, DiskError>))| {
             let content = match block {
                 Err(error) => Err(error.to_string()),
-                Ok(block) if is_zero(block) => Err("it is erased".to_string()),
+                Ok(block) if is_zero(block) => Err("the block is all zeros".to_string()),
                 Ok(block) => Superblock::decode(block).map_err(|error: SuperblockError| error.to_string()),
             };
             let content = content.and_then(|superblock| match self.identity {
-                Some(identity) if superblock.identity != identity => {
-                    Err(format!("it is of another device, {}", superblock.identity.device))
-                }
-                _ if usize::from(superblock.copy) != number => Err(format!("it is copy {}", superblock.copy)),
+                Some(identity) if superblock.identity != identity => Err(format!(
+                    "the superblock belongs to a different device ({})",
+                    superblock.identity.device
+                )),
+                _ if usize::from(superblock.copy) != number => Err(format!(
+                    "the superblock is in the wrong position: it is labelled as copy {}",
+                    superblock.copy
+                )),
                 _ => Ok(superblock),
             });
             SuperblockCopy { place: *place, content }
@@ -277,7 +281,7 @@ impl FixedBlocks {
                 Ok(block) if is_zero(block) => CheckpointContent::Empty,
                 Ok(block) => match CheckpointHeader::decode(block, slot, identity.device, identity.blocks - 1) {
                     Some(header) => CheckpointContent::Valid(summary(&header, used)),
-                    None => CheckpointContent::Damaged("it is not a valid header of this device".to_string()),
+                    None => CheckpointContent::Damaged("not a valid checkpoint header for this device".to_string()),
                 },
             };
             match &content {
@@ -286,7 +290,10 @@ impl FixedBlocks {
                     damage.add_metadata(DamageKind::Checkpoint, Some(place), description);
                 }
                 CheckpointContent::Valid(found) if used.is_some_and(|used| found.sequence > used) => {
-                    let description = format!("checkpoint {} can't be read, an older one was used", found.sequence);
+                    let description = format!(
+                        "checkpoint {} is unreadable; an older checkpoint was used",
+                        found.sequence
+                    );
                     damage.add_metadata(DamageKind::Checkpoint, Some(place), description);
                 }
                 _ => {}

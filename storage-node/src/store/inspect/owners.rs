@@ -23,12 +23,12 @@ enum Owner {
 impl Owner {
     fn description(self) -> &'static str {
         match self {
-            Owner::Leaf => "a leaf of the directory",
+            Owner::Leaf => "a leaf of the index directory",
             Owner::Map => "a page of the free-space map",
-            Owner::Directory => "a block of the checkpoint's directory",
-            Owner::Recent => "a block of the list of recent changes",
-            Owner::Log => "a record page of the log",
-            Owner::LogAhead => "a block that the log goes on in",
+            Owner::Directory => "a block of the checkpoint's index directory",
+            Owner::Recent => "a block of the list of recent index changes",
+            Owner::Log => "a page of the write-ahead log",
+            Owner::LogAhead => "a block reserved for the write-ahead log",
         }
     }
 }
@@ -39,11 +39,14 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     let allocator = &engine.cx.space.allocator;
     for (owner, place) in owners(engine) {
         let wrong = if seen.set(place, true) {
-            Some((DamageKind::DoubleAllocation, "stands where something else does"))
+            Some((DamageKind::DoubleAllocation, "overlaps other data or metadata"))
         } else if !allocator.is_allocated(place) {
-            Some((DamageKind::Unmapped, "is on a block that counts as free"))
+            Some((DamageKind::Unmapped, "is on a block that is marked as free"))
         } else if engine.cx.space.is_marked(place) {
-            Some((DamageKind::DoubleAllocation, "is on a block that counts as data"))
+            Some((
+                DamageKind::DoubleAllocation,
+                "is on a block that is marked as volume data",
+            ))
         } else {
             None
         };
@@ -59,7 +62,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     let mut stale = Bitmap::new(allocator.space().end);
     for place in engine.cx.space.stale().iter().chain(engine.checkpoints.held()) {
         if seen.get(*place) && !stale.get(*place) {
-            let message = "metadata that waits for the next checkpoint stands where something else does".to_string();
+            let message = "metadata that is kept until the next checkpoint overlaps other data or metadata".to_string();
             damage.add_metadata(DamageKind::DoubleAllocation, Some(DeviceBlock(*place)), message);
         }
         seen.set(*place, true);
@@ -75,7 +78,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
         }
     }
     if let Some(first) = first {
-        let message = format!("{unowned} blocks are taken and belong to nobody; the first");
+        let message = format!("{unowned} blocks are leaked (allocated but unreferenced); location of the first");
         damage.add_metadata(DamageKind::Leak, Some(DeviceBlock(first)), message);
     }
 }

@@ -135,7 +135,10 @@ fn compare(block: &BlockCheck, content: &[u8], damage: &mut DamageList) {
             kind: DamageKind::Checksum,
             blocks: Some(block.at),
             place: Some(DeviceBlock(block.place)),
-            description: format!("its checksum is {:08x}, it should be {:08x}", found.0, block.checksum),
+            description: format!(
+                "checksum mismatch: computed {:08x}, expected {:08x}",
+                found.0, block.checksum
+            ),
         });
     }
 }

@@ -144,7 +144,7 @@ impl<'a> Walk<'a> {
             match self.engine.cx.index.leaves()[key].state {
                 LeafState::OnDisk(home) => homes.push((*key, home)),
                 LeafState::Lost => {
-                    self.report_lost_leaf(*key, None, "the device knows that it has lost a leaf of its directory")
+                    self.report_lost_leaf(*key, None, "a leaf of the index directory is already recorded as lost")
                 }
                 LeafState::Loaded => {}
             }
@@ -159,7 +159,7 @@ impl<'a> Walk<'a> {
                 self.report_lost_leaf(
                     key,
                     Some(home),
-                    "a leaf of the directory can't be read or its CRC is wrong",
+                    "a leaf of the index directory is unreadable or has a CRC mismatch",
                 );
             } else {
                 loaded.push(key);
@@ -240,7 +240,7 @@ impl<'a> Walk<'a> {
                 };
                 let key = PageKey { chunk, page: number };
                 let content = match found {
-                    PageSource::Lost => Err("the device knows that it has lost this part of its index".to_string()),
+                    PageSource::Lost => Err("this part of the block index is already recorded as lost".to_string()),
                     PageSource::Entries(entries, home) => Ok((entries, home)),
                     PageSource::OnDisk(home, changes) => self.decode(
                         (home, number),
@@ -269,7 +269,7 @@ impl<'a> Walk<'a> {
         let end = self.engine.cx.identity.blocks - 1;
         match block.map(|block| ResidentPage::decode(&block, home, page, end)) {
             Ok(Some(resident)) => Ok((Box::new(changes.merged(page, &resident)), Some(home))),
-            Ok(None) => Err(format!("index page at device block {}: its CRC is wrong", home.place)),
+            Ok(None) => Err(format!("index page at device block {}: CRC mismatch", home.place)),
             Err(error) => Err(format!("index page at device block {}: {error}", home.place)),
         }
     }
@@ -334,7 +334,7 @@ impl<'a> Walk<'a> {
                     kind: DamageKind::Lost,
                     blocks: Some(at),
                     place: None,
-                    description: "the device knows that it has lost this block".to_string(),
+                    description: "this block is already recorded as damaged on the device".to_string(),
                 }),
             }
         }
@@ -361,10 +361,13 @@ impl<'a> Walk<'a> {
         let (kind, description) = if self.seen.set(place, true) {
             (
                 DamageKind::DoubleAllocation,
-                "its index page stands where something else does",
+                "the index page of these blocks overlaps other data or metadata",
             )
         } else if !self.engine.cx.space.is_marked(place) {
-            (DamageKind::Unmapped, "the free-space map does not know its index page")
+            (
+                DamageKind::Unmapped,
+                "the index page of these blocks is not marked as used in the free-space map",
+            )
         } else {
             return;
         };
@@ -384,10 +387,13 @@ impl<'a> Walk<'a> {
         let (kind, description) = if self.seen.set(place, true) {
             (
                 DamageKind::DoubleAllocation,
-                "its data stands where something else does",
+                "the data of these blocks overlaps other data or metadata",
             )
         } else if !self.engine.cx.space.is_marked(place) {
-            (DamageKind::Unmapped, "the free-space map does not know its data")
+            (
+                DamageKind::Unmapped,
+                "the data of these blocks is not marked as used in the free-space map",
+            )
         } else {
             return;
         };
@@ -408,13 +414,13 @@ impl<'a> Walk<'a> {
                 let found: u64 = replica.layers.iter().map(|layer| layer.data_blocks).sum();
                 if self.engine.cx.index.tables().is_inconsistent(replica.group) {
                     let description = format!(
-                        "the replica of group {} does not fit its table and must be made anew",
+                        "the replica of group {} is inconsistent with the volume's snapshot list and must be rebuilt",
                         replica.group
                     );
                     self.damage.add_metadata(DamageKind::IndexPage, None, description);
                 } else if found != replica.blocks_counted {
                     let description = format!(
-                        "the replica of group {} counts {} blocks of data and has {found}",
+                        "the replica of group {} records {} data blocks, but {found} were found",
                         replica.group, replica.blocks_counted
                     );
                     self.damage.add_metadata(DamageKind::Count, None, description);
@@ -445,10 +451,11 @@ impl<'a> Walk<'a> {
         if let Some(first) = leaks.next() {
             let leaked = 1 + leaks.count();
             let swept = match self.engine.cx.index.has_orphans() {
-                true => " (left by a lost part of the index; they are given back when the node starts)",
+                true => " (orphaned by a lost part of the index; they are reclaimed when the node starts)",
                 false => "",
             };
-            let description = format!("{leaked} blocks are counted as data and nobody needs them{swept}; the first");
+            let description =
+                format!("{leaked} data blocks are allocated but unreferenced{swept}; location of the first");
             self.damage
                 .add_metadata(DamageKind::Leak, Some(DeviceBlock(first)), description);
         }

@@ -210,7 +210,7 @@ impl Collect {
     pub(super) fn new(request: CollectRequest, index: &Index) -> Result<Collect, StoreError> {
         if request.runs_max == 0 || request.from.block >= BLOCKS_PER_CHUNK {
             return Err(StoreError::Invalid(
-                "a listing has room for a run and begins at a block",
+                "a request to list blocks must allow at least one result and start at a valid block",
             ));
         }
         Ok(Collect {

@@ -97,7 +97,9 @@ impl WaitingRequest {
 impl Reads {
     pub(crate) fn submit(&mut self, cx: &mut Context, ticket: Ticket, at: Target, born_only: bool) {
         if at.range.count() > REQUEST_BLOCKS_MAX {
-            return cx.io.fail(ticket, StoreError::Invalid("a read has at most 256 blocks"));
+            return cx
+                .io
+                .fail(ticket, StoreError::Invalid("a read may cover at most 256 blocks"));
         }
         let waiting = self.waiting.len();
         self.try_or_wait(cx, WaitingRequest::Read(ticket, at, born_only));

@@ -148,7 +148,7 @@ impl Recovery {
             Err(HeaderError::NotARecord) => return self.apply_confirmed(NextStep::EndOfLog),
             Err(error) => {
                 return Err(OpenError::Damaged {
-                    description: format!("commit {} of its log: {error}", before.position.seq + 1),
+                    description: format!("commit {} in the write-ahead log: {error}", before.position.seq + 1),
                 });
             }
         };
@@ -186,7 +186,8 @@ impl Recovery {
         }
         Err(OpenError::Damaged {
             description: format!(
-                "commit {} of its log was written after checkpoint {}, and the newest that can be read is {chosen}",
+                "commit {} in the write-ahead log requires checkpoint {}, but the newest readable checkpoint is \
+                 {chosen}",
                 header.seq, header.checkpoint
             ),
         })
@@ -254,7 +255,7 @@ impl Recovery {
         }
         self.loaded.index_lost |= !effects.stale_leaves.is_empty();
         self.loaded.account(effects).map_err(|place| OpenError::Damaged {
-            description: format!("its free-space map does not know the index page at block {place}"),
+            description: format!("the index page at block {place} is not marked as used in the free-space map"),
         })?;
         while let Some(record) = records.front() {
             // More loads may be needed: a loaded leaf reveals its pages, and an earlier record may have moved this

@@ -28,7 +28,7 @@ impl Recovery {
         }
         let header = self.header();
         if header.data_blocks.checked_add(header.index_blocks) != Some(map.count()) {
-            return self.try_checkpoint("the free-space map does not agree with its checkpoint");
+            return self.try_checkpoint("the free-space map is inconsistent with its checkpoint");
         }
         self.loaded.index_blocks = header.index_blocks;
         let places = map.pointers(MapPage(0)).flat_map(|(_, home)| home.places);
@@ -99,7 +99,7 @@ impl Recovery {
             if (number.0 as usize) < pages {
                 self.loaded.map.page_in(*number, Some(block));
             } else if !self.loaded.map.restore(block) {
-                return self.try_checkpoint("an entry of the free-space map's journal is not allowed");
+                return self.try_checkpoint("the free-space map's journal has an invalid entry");
             }
             if 1 + good.count() < copies {
                 self.loaded.map_copies_damaged += 1;

@@ -57,14 +57,14 @@ impl Bucket {
                 response => Ok(String::from_utf8_lossy(&response?).contains("<ObjectLockEnabled>Enabled<")),
             }
         };
-        if self.request("ask for object lock", Transfer::None, attempt).await? {
+        if self.request("read the object lock configuration", Transfer::None, attempt).await? {
             return Ok(());
         }
         Err(Error::new(
             ErrorKind::Refused,
-            format!("{}: the bucket has no object lock", self.settings.url),
+            format!("{}: object lock is not enabled on the bucket", self.settings.url),
         )
-        .hint("Use a bucket that has it, or remove `lock`."))
+        .hint("Use a bucket with object lock enabled, or remove `lock` from the store's configuration."))
     }
 
     pub(super) async fn extend_lock(&self, name: &str, until_unix_ms: u64) -> Result<()> {
@@ -91,7 +91,7 @@ impl Bucket {
                 _ => Err(fault),
             }
         };
-        self.request(&format!("extend the lock of {name}"), Transfer::None, attempt)
+        self.request(&format!("extend the object lock of {name}"), Transfer::None, attempt)
             .await
     }
 }

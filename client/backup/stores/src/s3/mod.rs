@@ -60,7 +60,7 @@ impl Bucket {
         let client = builder
             .clone()
             .build()
-            .map_err(|error| AttemptError::from(error).to_error(&settings.url, "open it"))?;
+            .map_err(|error| AttemptError::from(error).to_error(&settings.url, "open the bucket"))?;
         let bucket = Bucket {
             address: Arc::new(address),
             settings,
@@ -158,9 +158,9 @@ impl Bucket {
     fn unsuitable(&self, why: &str) -> Error {
         Error::new(
             ErrorKind::Refused,
-            format!("{}: the server's listing {why}", self.settings.url),
+            format!("{}: the server's object listing {why}", self.settings.url),
         )
-        .hint("Use another kind of bucket, or another server.")
+        .hint("Use a different bucket type, or a different S3 server.")
     }
 }
 
@@ -197,7 +197,7 @@ impl ObjectStore for Bucket {
             // Skip a folder's marker object, whose trailing slash has been stripped.
             let objects = Vec::from_iter(found.filter(|it| it.name.starts_with(prefix) && Some(&*it.name) != after));
             if !after.into_iter().chain(objects.iter().map(|it| &*it.name)).is_sorted() {
-                return Err(self.unsuitable("is not in the order of names"));
+                return Err(self.unsuitable("is not sorted by name"));
             }
             // A page may be empty if the bucket has many delete markers.
             if !objects.is_empty() || page_token.is_none() {
@@ -208,7 +208,7 @@ impl ObjectStore for Bucket {
             }
             options.page_token = page_token;
         }
-        Err(self.unsuitable("does not end"))
+        Err(self.unsuitable("never ends (too many pages)"))
     }
 
     async fn folders(&self) -> Result<Vec<String>> {
@@ -231,7 +231,7 @@ impl ObjectStore for Bucket {
                 token => options.page_token = token,
             }
         }
-        Err(self.unsuitable("does not end"))
+        Err(self.unsuitable("never ends (too many pages)"))
     }
 
     async fn delete(&self, name: &str) -> Result<()> {

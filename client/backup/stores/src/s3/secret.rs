@@ -36,16 +36,16 @@ pub(super) async fn find(
     let none = |why: &str| {
         Error::new(
             ErrorKind::Denied,
-            format!("neither the environment nor an instance's role has a secret: {why}"),
+            format!("no S3 credentials found in the environment or from an instance role: {why}"),
         )
-        .hint("Name a `secret_file`, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
+        .hint("Set `secret_file` in the store's configuration, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
     };
     let failed = |error: object_store::Error| none(&AttemptError::from(error).cause());
     let provider = builder.build().map_err(failed)?.credentials().clone();
     let secret = provider.get_credential().await.map_err(failed)?;
     is_header_safe(&secret)
         .then_some(provider)
-        .ok_or_else(|| none("a value is empty, or has a strange character"))
+        .ok_or_else(|| none("a value is empty or contains an invalid character"))
 }
 
 /// A file with S3 credentials. It is reread for each request, so rotating the secret needs no restart.
@@ -59,9 +59,9 @@ impl SecretFile {
         str::from_utf8(&text).ok().and_then(parse).ok_or_else(|| {
             Error::new(
                 ErrorKind::Usage,
-                format!("{} must have exactly one access key", self.0.display()),
+                format!("{} must contain exactly one S3 access key", self.0.display()),
             )
-            .hint("Write two lines: `aws_access_key_id = …` and `aws_secret_access_key = …`.")
+            .hint("The file needs two lines: `aws_access_key_id = …` and `aws_secret_access_key = …`.")
         })
     }
 }

@@ -37,7 +37,7 @@ impl Transport {
                 ErrorKind::Usage,
                 format!("can't set up TLS: {}", AttemptError::from(error).cause()),
             )
-            .hint("Install the package ca-certificates, or name a `ca_file`.")
+            .hint("Install the ca-certificates package, or set `ca_file`.")
         })
     }
 }
@@ -48,7 +48,7 @@ fn certificates(path: &Path) -> Result<Vec<Certificate>> {
     let found = Certificate::from_pem_bundle(&text)
         .ok()
         .filter(|found| !found.is_empty());
-    found.ok_or_else(|| wrong("it must have certificates in PEM"))
+    found.ok_or_else(|| wrong("the file must contain certificates in PEM format"))
 }
 
 impl HttpConnector for Transport {
@@ -75,7 +75,7 @@ impl HttpService for Transport {
             if (bytes.len() + piece.len()) as u64 > bound {
                 return Err(HttpError::new_boxed(
                     HttpErrorKind::Decode,
-                    "the answer is too long".into(),
+                    "the response is too large".into(),
                 ));
             }
             bytes.extend_from_slice(&piece);
@@ -117,8 +117,8 @@ struct ErrorResponse {
 impl fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.code {
-            "" => write!(f, "the server says {}", self.status),
-            code => write!(f, "the server says {code}: {}", self.message),
+            "" => write!(f, "the server returned HTTP status {}", self.status),
+            code => write!(f, "the server returned {code}: {}", self.message),
         }
     }
 }
@@ -129,11 +129,11 @@ impl ErrorResponse {
     fn classify(&self) -> (ErrorKind, &'static str) {
         match (&*self.code, self.status.as_u16()) {
             ("NoSuchBucket", _) => (ErrorKind::StoreMissing, "Check the URL. Cairn does not create buckets."),
-            ("RequestTimeTooSkewed", _) => (ErrorKind::Denied, "Set the clock of this host."),
+            ("RequestTimeTooSkewed", _) => (ErrorKind::Denied, "Synchronize this host's clock."),
             ("AuthorizationHeaderMalformed", _) | (_, 301) => (ErrorKind::Usage, "Check the region and the endpoint."),
             ("ExpiredToken" | "InvalidToken", _) | (_, 401 | 403) => (
                 ErrorKind::Denied,
-                "Check the secret, its rights, and the clock of this host.",
+                "Check the S3 credentials, their permissions, and this host's clock.",
             ),
             ("RequestTimeout" | "IncompleteBody" | "OperationAborted", _) | (_, 408 | 429 | 500 | 502..=504) => {
                 (ErrorKind::Unreachable, "")

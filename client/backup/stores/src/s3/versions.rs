@@ -90,7 +90,7 @@ impl ObjectStore for OldestVersions {
                 break;
             }
         }
-        Err(self.bucket.unsuitable("does not end"))
+        Err(self.bucket.unsuitable("never ends (too many pages)"))
     }
 
     async fn delete(&self, _: &str) -> Result<()> {
@@ -99,7 +99,7 @@ impl ObjectStore for OldestVersions {
 }
 
 fn read_only() -> Error {
-    Error::new(ErrorKind::Refused, "an earlier state of a store can't be changed")
+    Error::new(ErrorKind::Refused, "a past state of a backup store is read-only")
 }
 
 impl Bucket {
@@ -111,7 +111,7 @@ impl Bucket {
                 result => result.map(|_| true),
             }
         };
-        self.request("list versions", Transfer::None, attempt).await
+        self.request("list object versions", Transfer::None, attempt).await
     }
 
     /// Returns the id of an object's oldest version, or `None` if it has no version.
@@ -149,7 +149,7 @@ impl Bucket {
                 return Ok((oldest, true));
             }
         }
-        Err(self.unsuitable("does not end"))
+        Err(self.unsuitable("never ends (too many pages)"))
     }
 
     async fn next_versions(&self, prefix: &str, delimiter: &str, last: &Page) -> Result<Page> {
@@ -169,7 +169,7 @@ impl Bucket {
                 &*self.send_signed(Method::GET, "", &query, "").await?,
             )?)
         };
-        self.request("list versions", Transfer::None, attempt).await
+        self.request("list object versions", Transfer::None, attempt).await
     }
 }
 

@@ -27,55 +27,55 @@ use crate::output;
 
 /// A store that the command line describes.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Without a cluster")]
+#[command(next_help_heading = "Direct store access (without a cluster)")]
 pub(crate) struct DirectStoreArgs {
-    /// The store, as `s3://BUCKET/PREFIX` or `file:///PATH`
+    /// Backup store URL: `s3://BUCKET/PREFIX` or `file:///PATH`
     #[arg(long, conflicts_with = "store")]
     pub(super) url: Option<String>,
-    /// The file of its key-encryption key [default: the keys of the configuration]
+    /// File with the store's key-encryption key [default: the keys in the configuration file]
     #[arg(long, value_name = "FILE", requires = "url")]
     key: Option<PathBuf>,
-    /// The S3 server [default: AWS]
+    /// S3 endpoint URL [default: AWS]
     #[arg(long, value_name = "URL", requires = "url")]
     endpoint: Option<String>,
-    /// The bucket's region [default: us-east-1]
+    /// S3 region of the bucket [default: us-east-1]
     #[arg(long, requires = "url")]
     region: Option<String>,
-    /// The certificates that vouch for the server [default: those of the system]
+    /// CA certificates for verifying the S3 server [default: the system's CA certificates]
     #[arg(long, value_name = "FILE", requires = "url")]
     ca_file: Option<PathBuf>,
-    /// The access key [default: the AWS_… variables, or the instance's role]
+    /// File with the S3 access key [default: the AWS_… environment variables, or the instance role]
     #[arg(long, value_name = "FILE", requires = "url")]
     secret_file: Option<PathBuf>,
     #[arg(skip)]
     grace: Option<Span>,
 }
 
-/// Write a backup as an image; needs no cluster
+/// Export a backup to an image file; works without a cluster
 #[derive(Args, Debug)]
 #[command(after_help = "\
-It takes the store from this host's configuration, or from --url.
+The backup store is taken from this host's configuration, or from --url.
 
 Example:
   cairn backup export demo@latest -o demo.qcow2
   cairn backup export db@latest -o db.qcow2 --url s3://backups/site-a --key backup.kek")]
 pub(crate) struct Export {
-    /// VOLUME@NAME, or VOLUME@latest
+    /// Backup to export: VOLUME@NAME or VOLUME@latest
     #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
-    /// The file to write; - for standard output
+    /// Output file, or - for standard output
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
-    /// qcow2 or raw [default: by the end of the file's name; qcow2 for standard output]
+    /// Image format: qcow2 or raw [default: from the file extension; qcow2 for standard output]
     #[arg(long, value_parser = format(), hide_possible_values = true)]
     format: Option<Format>,
-    /// Overwrite a file or a block device
+    /// Overwrite an existing file or block device
     #[arg(long)]
     force: bool,
-    /// Read what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
+    /// Read the store as it was at this time: a timestamp such as 2026-12-24T18:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
-    /// Write zeroes in the place of damaged and lost blocks, and say where
+    /// Replace corrupt or missing blocks with zeroes, and report their locations
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
@@ -117,8 +117,8 @@ impl DirectStoreArgs {
                 let config = command_config(global)?;
                 let only = config.stores.keys().next().filter(|_| config.stores.len() == 1);
                 let unclear = || {
-                    Failure::usage("no store is named")
-                        .hint("Say --url and --key, or --store for a store of this host's configuration.")
+                    Failure::usage("no backup store specified")
+                        .hint("Use --url and --key, or use --store to select a store from this host's configuration.")
                 };
                 config.store(name.or(only.map(String::as_str)).ok_or_else(unclear)?)?
             }
@@ -201,8 +201,10 @@ impl OpenStore {
 }
 
 fn series(id: &str) -> Result<SeriesId, Failure> {
-    id.parse()
-        .map_err(|_| Failure::usage(format!("`{id}` is no series")).hint("See `cairn backup list --json`."))
+    id.parse().map_err(|_| {
+        Failure::usage(format!("`{id}` is not a valid backup series ID"))
+            .hint("Run `cairn backup list --json` to see the series IDs.")
+    })
 }
 
 pub(super) async fn list(global: &Global, args: &List) -> Result<(), Failure> {
@@ -218,7 +220,12 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
     let found = opened.find(&args.place, &args.backup).await?;
     let source = format!("{}@{}", found.volume, found.name);
     let catalog = opened.store.catalog(series(&found.series)?.into()).await?;
-    let catalog = catalog.ok_or_else(|| Failure::new(FailureKind::NotFound, format!("{source} was just deleted")))?;
+    let catalog = catalog.ok_or_else(|| {
+        Failure::new(
+            FailureKind::NotFound,
+            format!("backup {source} was deleted while this command was running"),
+        )
+    })?;
     let reader = opened
         .store
         .reader(catalog.series, catalog.find(&found.name)?, args.skip_damaged)
@@ -238,13 +245,13 @@ pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure
     let (done, zeroed) = backup::export(reader, &job, &TerminalProgress).await?;
     if was_encrypted {
         output::print_stderr(format!(
-            "cairn: volume `{}` was encrypted, but its export is plaintext",
+            "cairn: volume `{}` was encrypted, but the exported image is not encrypted",
             found.volume
         ));
     }
     if zeroed.bytes > 0 {
         output::print_stderr(format!(
-            "cairn: the image has zeroes in the place of damaged data: {zeroed}"
+            "cairn: damaged data was replaced with zeroes in the exported image: {zeroed}"
         ));
     }
     print_exported(global, &job, &done, json!({ "lost_bytes": zeroed.bytes }))

@@ -14,14 +14,14 @@ use crate::commands::{ago, percent};
 use crate::limits::{JOB_POLL_INTERVAL, JOB_QUIET_BOUND, JOB_WATCH_DEADLINE};
 use crate::output::{self, Table};
 
-/// List the jobs that run or wait, or watch some
+/// List running and queued backup jobs, or wait for specific jobs
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup jobs --all\n  cairn backup jobs --wait 7")]
 pub(crate) struct Jobs {
-    /// Also the jobs that have ended lately
+    /// Include recently finished jobs
     #[arg(long)]
     all: bool,
-    /// Watch these jobs until they end, and fail if one does
+    /// Wait for these jobs to finish; exit with an error if any of them fails
     #[arg(long, value_name = "JOB", num_args = 1..=64, conflicts_with = "all")]
     wait: Vec<u64>,
 }
@@ -29,7 +29,7 @@ pub(crate) struct Jobs {
 /// Whether a command watches its jobs.
 #[derive(Args, Debug)]
 pub(crate) struct WaitArgs {
-    /// Only queue the job
+    /// Queue the job and return without waiting for it to finish
     #[arg(long)]
     no_wait: bool,
 }
@@ -42,16 +42,18 @@ pub(super) async fn list(meta: &MetaClient, json: bool, args: &Jobs) -> Result<(
     let all = meta
         .all_jobs(!args.all)
         .await
-        .map_err(map_error(meta, "list the jobs"))?;
+        .map_err(map_error(meta, "list the backup jobs"))?;
     output::show(json, &Json(&all), || match all.jobs.is_empty() {
-        true if args.all => "there is no job: `cairn backup create` makes one\n".to_string(),
-        true => "no job runs or waits: `cairn backup jobs --all` shows those that have ended\n".to_string(),
+        true if args.all => "no backup jobs: start one with `cairn backup create`\n".to_string(),
+        true => {
+            "no running or queued backup jobs: run `cairn backup jobs --all` to include finished jobs\n".to_string()
+        }
         false => table(&all.jobs),
     })
 }
 
 fn table(jobs: &[Job]) -> String {
-    let mut table = Table::new(&["JOB", "KIND", "WHAT", "STORE", "QUEUED", "STATE", "DETAILS"]).right(&[0]);
+    let mut table = Table::new(&["JOB", "KIND", "TARGET", "STORE", "QUEUED", "STATE", "DETAILS"]).right(&[0]);
     for job in jobs.iter().rev() {
         let kind = job.kind().as_str().to_string();
         let state = job.state().as_str().to_string();
@@ -79,14 +81,14 @@ fn details(job: &Job) -> String {
             let share = percent(it.done_bytes, it.total_bytes);
             let rate = ByteSize(it.bytes_per_second);
             format!(
-                "on {}: {} {share}, {rate}/s{}",
+                "on mover {}: {} {share}, {rate}/s{}",
                 job.mover(),
                 it.phase,
                 left.unwrap_or_default()
             )
         }
-        (.., Some(_)) => format!("on {}", job.mover()),
-        (None, None, None) => format!("waits for {}", job.waits_for()),
+        (.., Some(_)) => format!("on mover {}", job.mover()),
+        (None, None, None) => format!("waiting for {}", job.waits_for()),
     }
 }
 
@@ -96,13 +98,17 @@ async fn look_up(meta: &MetaClient, ids: Vec<u64>) -> Result<Vec<Job>, Failure> 
         ids: ids.clone(),
         ..Default::default()
     };
-    let response = meta.list_jobs(request).await.map_err(map_error(meta, "watch the job"));
+    let response = meta
+        .list_jobs(request)
+        .await
+        .map_err(map_error(meta, "get the job's status"));
     let found = response
-        .map_err(|it| it.add_hint("The job goes on: see `cairn backup jobs`.".into()))?
+        .map_err(|it| it.add_hint("The job continues in the background: see `cairn backup jobs`.".into()))?
         .jobs;
     let known = |id: u64| {
         let missing = || {
-            Failure::new(FailureKind::NotFound, format!("there is no job {id}")).hint("See `cairn backup jobs --all`.")
+            Failure::new(FailureKind::NotFound, format!("backup job {id} not found"))
+                .hint("See `cairn backup jobs --all`.")
         };
         found.iter().find(|job| job.id == id).cloned().ok_or_else(missing)
     };
@@ -137,7 +143,7 @@ fn failure(job: &Job) -> Option<Failure> {
         (Some(failure), _) => Some(Failure::of_job(&name, failure)),
         (_, Some(result)) if job.kind() == JobKind::Backup && result.lost_bytes > 0 => {
             let message = format!(
-                "backup {} lacks {} that the cluster can't read",
+                "backup {} is incomplete: {} of the volume could not be read from the cluster",
                 job.object(),
                 ByteSize(result.lost_bytes)
             );
@@ -173,7 +179,7 @@ async fn watch(meta: &MetaClient, jobs: &mut [Job]) -> Result<(), Failure> {
         meter.set_position(progress.done_bytes);
         if job.waits_for.is_some() && since.take_if(|it| it.elapsed() >= JOB_QUIET_BOUND).is_some() {
             output::print_stderr(format!(
-                "job {} waits for {}. Ctrl-C ends only the watching",
+                "job {} is waiting for {}. Ctrl-C stops watching, but does not cancel the job",
                 job.id,
                 job.waits_for()
             ));

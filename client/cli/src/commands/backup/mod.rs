@@ -33,33 +33,33 @@ pub(crate) enum BackupCommand {
     Delete(Delete),
     Sweep(Sweep),
     Jobs(jobs::Jobs),
-    /// End a job. A restore leaves no volume
+    /// Cancel a job; a cancelled restore leaves no volume behind
     #[command(after_help = "Example:\n  cairn backup cancel 7")]
     Cancel {
-        /// Its number, as `cairn backup jobs` shows it
+        /// Job ID, as shown by `cairn backup jobs`
         job: u64,
     },
 }
 
-/// Back up volumes, all at one instant
+/// Back up one or more volumes at the same point in time
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A mover uploads what has changed since the last backup. Ctrl-C ends only the watching.
+A mover uploads the data that has changed since the last backup. Ctrl-C stops watching, but does not cancel the job.
 
 Example:
   cairn backup create demo --to local
   cairn backup create db log --to s3 --freeze")]
 pub(crate) struct Create {
-    /// Up to 64 volumes, or `_metadata` for the cluster's metadata
+    /// Volumes to back up (up to 64), or `_metadata` for the cluster metadata
     #[arg(required = true)]
     volumes: Vec<String>,
-    /// The store; needed if there are several
+    /// Destination backup store; required if there is more than one
     #[arg(long, value_name = "STORE", alias = "store")]
     to: Option<String>,
-    /// Upload everything, and share nothing with earlier backups
+    /// Create a full backup: upload all data, and share none with earlier backups
     #[arg(long)]
     full: bool,
-    /// Freeze the guests' file systems for the snapshot, through libvirt and the guest agent
+    /// Freeze the guests' file systems while the snapshot is taken, using libvirt and the guest agent
     #[arg(long)]
     freeze: bool,
     #[command(flatten)]
@@ -69,76 +69,77 @@ pub(crate) struct Create {
 /// Where a backup is.
 #[derive(Args, Debug)]
 pub(crate) struct LocationArgs {
-    /// The store; needed if there are several
+    /// Backup store name; required if there is more than one
     #[arg(long, alias = "from")]
     store: Option<String>,
-    /// Only this series; needed if two volumes have had the name
+    /// ID of the backup series (all backups of one volume); required if several volumes have had the same name
     #[arg(long, value_name = "ID")]
     series: Option<String>,
 }
 
-/// List the backups in a store, also those of deleted volumes and of other clusters
+/// List the backups in a store, including those of deleted volumes and other clusters
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup list\n  cairn backup list demo --store local")]
 pub(crate) struct List {
-    /// Only the backups of this volume
+    /// List only the backups of this volume
     volume: Option<String>,
     #[command(flatten)]
     place: LocationArgs,
-    /// List what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
+    /// List the store as it was at this time: a timestamp such as 2026-12-24T18:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
     #[command(flatten)]
     direct: direct::DirectStoreArgs,
 }
 
-/// Make a new volume from a backup
+/// Restore a backup to a new volume
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A restore never overwrites. The volume is called NAME.restoring until it is complete.
+A restore never overwrites an existing volume. The new volume is named NAME.restoring until the restore is complete.
 
 Example:
   cairn backup restore demo@latest demo2
   cairn backup restore db@20261224T180000Z db --store s3 --take-over")]
 pub(crate) struct Restore {
-    /// VOLUME@NAME, or VOLUME@latest
+    /// Backup to restore: VOLUME@NAME or VOLUME@latest
     #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
-    /// The name of the new volume. Without `TENANT/` it gets the tenant of the old one
+    /// Name of the new volume. Without a `TENANT/` prefix, it belongs to the original volume's tenant
     name: String,
     #[command(flatten)]
     place: LocationArgs,
-    /// Let the new volume continue the series. Backups of the old volume to this store fail from then on
+    /// Continue the original volume's backup series with the new volume. Further backups of the original volume to this
+    /// store will fail
     #[arg(long, conflicts_with = "as_of")]
     take_over: bool,
-    /// Read what the store had then, as 2026-12-24T18:00:00Z, or as 2d for two days ago
+    /// Read the store as it was at this time: a timestamp such as 2026-12-24T18:00:00Z, or 2d for two days ago
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     as_of: Option<u64>,
-    /// Do not encrypt the new volume, though the old one was encrypted
+    /// Do not encrypt the new volume, even if the original volume was encrypted
     #[arg(long, conflicts_with = "kek")]
     decrypt: bool,
-    /// Encrypt the new volume under this KEK, instead of that of the old one
+    /// Encrypt the new volume with this key-encryption key instead of the original volume's
     #[arg(long, value_name = "NAME")]
     kek: Option<String>,
-    /// Place the new volume by this profile, instead of the settings of the old one
+    /// Use this placement profile for the new volume instead of the original volume's settings
     #[arg(long, value_name = "NAME")]
     profile: Option<String>,
-    /// Write zeroes in the place of damaged and lost blocks, and say where
+    /// Replace corrupt or missing blocks with zeroes, and report their locations
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
-/// Read backups, and check each byte
+/// Verify the integrity of backups by reading all their data
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup verify\n  cairn backup verify demo@latest --against-volume")]
 pub(crate) struct Verify {
-    /// VOLUME@NAME, or VOLUME for all its backups; without it the whole store
+    /// Backup to verify: VOLUME@NAME, or VOLUME for all backups of a volume; if omitted, the entire store is verified
     backup: Option<BackupName>,
     #[command(flatten)]
     place: LocationArgs,
-    /// Also compare the backup with the blocks of its volume that have not changed since
+    /// Also compare the backup with the live volume, for blocks that have not changed since the backup
     #[arg(long, requires = "backup", conflicts_with = "url")]
     against_volume: bool,
     #[command(flatten)]
@@ -147,32 +148,32 @@ pub(crate) struct Verify {
     direct: direct::DirectStoreArgs,
 }
 
-/// Delete a backup. No other backup needs it
+/// Delete a backup; other backups are not affected
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup delete demo@20261224T180000Z")]
 pub(crate) struct Delete {
-    /// VOLUME@NAME
+    /// Backup to delete, as VOLUME@NAME
     #[arg(value_parser = BackupName::parse_full)]
     backup: BackupName,
     #[command(flatten)]
     place: LocationArgs,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
-/// Delete the objects that no backup needs. The cluster does that once a day
+/// Delete store objects that no backup references (also runs automatically once a day)
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup sweep --store local")]
 pub(crate) struct Sweep {
-    /// The store; needed if there are several
+    /// Backup store name; required if there is more than one
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
     wait: WaitArgs,
-    /// With --url: how long the objects of a deleted backup stay [default: 3d]
+    /// With --url: grace period before the objects of a deleted backup are removed [default: 3d]
     #[arg(long, value_name = "TIME", requires = "url")]
     grace: Option<cairn_cli::config::Span>,
     #[command(flatten)]
@@ -202,7 +203,10 @@ fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failu
                 let store = args.store.clone().unwrap_or_default();
                 let id = request_id();
                 let job = meta.sweep_store(SweepStoreRequest { store, id }).await;
-                (vec![job.map_err(map_error(meta, "sweep the store"))?], &args.wait)
+                (
+                    vec![job.map_err(map_error(meta, "delete unreferenced objects from the backup store"))?],
+                    &args.wait,
+                )
             }
             BackupCommand::List(args) => {
                 let all = list(meta, &args.place, args.volume.as_deref().unwrap_or(""), args.as_of).await?;
@@ -214,8 +218,8 @@ fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failu
                 let job = meta.cancel_job(CancelJobRequest { id: *job }).await;
                 let job = job.map_err(map_error(meta, "cancel the job"))?;
                 return output::show(json, &Json(&job), || match job.state() {
-                    JobState::Cancelled => format!("job {} is cancelled\n", job.id),
-                    _ => format!("job {} had ended already: see `cairn backup jobs --all`\n", job.id),
+                    JobState::Cancelled => format!("cancelled job {}\n", job.id),
+                    _ => format!("job {} has already finished: see `cairn backup jobs --all`\n", job.id),
                 });
             }
         };
@@ -247,11 +251,11 @@ async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
         let response = meta
             .create_backups(request.clone())
             .await
-            .map_err(map_error(meta, "make the backup"))?;
+            .map_err(map_error(meta, "create the backup"))?;
         let Some(waits_for) = response.waits_for else {
             return Ok(response.jobs);
         };
-        let message = format!("the snapshot for the backup waits for {waits_for}");
+        let message = format!("the snapshot for the backup is waiting for {waits_for}");
         if began.elapsed() >= BACKUP_SNAPSHOT_BOUND {
             return Err(Failure::new(FailureKind::Unreachable, message).hint("See `cairn status`, and try again."));
         }

@@ -15,8 +15,9 @@ use cairn_proto::units::{ByteSize, utc};
 use crate::commands::or_dash;
 use crate::output::{self, Table};
 
-const NO_BACKUP: &str = "no backup matches: `cairn backup list` shows all, and `cairn backup create` makes one\n";
-const BACKUP_FORM: &str = "write a backup as VOLUME@NAME, such as demo@latest";
+const NO_BACKUP: &str =
+    "no matching backups: list all with `cairn backup list`, or create one with `cairn backup create`\n";
+const BACKUP_FORM: &str = "expected a backup name in the form VOLUME@NAME, such as demo@latest";
 
 /// A backup as named on the command line: `VOLUME@NAME`, or just `VOLUME`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,7 +61,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
     let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     since
         .map(|it| it.as_millis() as u64)
-        .ok_or("write a time in UTC, as 2026-12-24T18:00:00Z, or how long ago, as 2d")
+        .ok_or("expected a UTC time such as 2026-12-24T18:00:00Z, or an age such as 2d")
 }
 
 /// Selects the backup `wanted` from `all`, or the volume's newest backup if no backup name is given. Fails rather than
@@ -78,22 +79,22 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
     }
     match Vec::from_iter(series.into_values())[..] {
         [] => Err(unreadable_error(all).unwrap_or_else(|| {
-            Failure::new(FailureKind::NotFound, format!("there is no backup {volume}@{name}"))
-                .hint("`cairn backup list` shows those that exist.")
+            Failure::new(FailureKind::NotFound, format!("backup {volume}@{name} not found"))
+                .hint("Run `cairn backup list` to list the backups.")
         })),
         // An unreadable series could hold a newer backup of a volume with this name.
         [(_, last)] if name == LATEST && !all.unreadable.is_empty() => {
-            let message = format!("the newest backup of `{volume}` is unknown: {}", all.unreadable[0]);
+            let message = format!("can't determine the latest backup of `{volume}`: {}", all.unreadable[0]);
             let hint = format!(
-                "The newest readable one is {volume}@{}. To use it, add `--series {}`.",
+                "The latest readable backup is {volume}@{}. To use it, add `--series {}`.",
                 last.name, last.series
             );
             Err(Failure::new(FailureKind::Damaged, message).hint(hint))
         }
         [(_, last)] => {
-            all.unreadable
-                .iter()
-                .for_each(|why| output::print_stderr(format!("warning: a series can't be read: {why}")));
+            all.unreadable.iter().for_each(|why| {
+                output::print_stderr(format!("warning: the backup series of one volume can't be read: {why}"))
+            });
             Ok(last)
         }
         ref several => {
@@ -106,21 +107,27 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
                 )
             }));
             Err(Failure::usage(format!(
-                "{} volumes called `{volume}` have backups in the store",
+                "the store has backups of {} different volumes named `{volume}`",
                 lines.len()
             ))
-            .hint(format!("Choose one:\n  {}", lines.join("\n  "))))
+            .hint(format!(
+                "Select one by adding one of these options:\n  {}",
+                lines.join("\n  ")
+            )))
         }
     }
 }
 
 fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
     let message = format!(
-        "{} series can't be read: {}",
+        "{} backup series can't be read: {}",
         all.unreadable.len(),
         all.unreadable.first()?
     );
-    Some(Failure::new(FailureKind::Damaged, message).hint("--as-of TIME reads what the store had before."))
+    Some(
+        Failure::new(FailureKind::Damaged, message)
+            .hint("Use --as-of TIME to read the store as it was at an earlier time."),
+    )
 }
 
 /// Prints the list of backups, then returns an error if any series (the set of backups of one volume) was unreadable
@@ -145,7 +152,9 @@ fn table(backups: &[StoredBackup]) -> String {
         let notes = [
             it.damaged.then(|| "damaged".to_string()),
             (it.lost_bytes > 0).then(|| format!("{} lost", ByteSize(it.lost_bytes))),
-            it.consistency_group_id.as_ref().map(|id| format!("group {id:.8}")),
+            it.consistency_group_id
+                .as_ref()
+                .map(|id| format!("consistency group {id:.8}")),
             (series[it.volume.as_str()].len() > 1).then(|| format!("series {}", it.series)),
         ];
         table.row([
@@ -171,7 +180,7 @@ pub(super) fn outcome(job: &Job) -> String {
         Some(result) => result,
         None => {
             return format!(
-                "queued job {id} ({} {what}): `cairn backup jobs --wait {id}` watches it\n",
+                "queued job {id} ({} {what}): run `cairn backup jobs --wait {id}` to follow its progress\n",
                 job.kind().as_str()
             );
         }
@@ -179,18 +188,20 @@ pub(super) fn outcome(job: &Job) -> String {
     let local = ByteSize(result.volume_bytes);
     let remote = ByteSize(result.store_bytes);
     let line = match job.kind() {
-        JobKind::Backup => format!("made backup {what} in store {store}: read {local}, uploaded {remote}"),
+        JobKind::Backup => format!("created backup {what} in store {store}: read {local}, uploaded {remote}"),
         JobKind::Restore if result.lost_bytes > 0 => {
             format!(
-                "restored {what}, with ZEROES in the place of {}",
+                "restored {what}, but {} of unreadable data was replaced with ZEROES",
                 ByteSize(result.lost_bytes)
             )
         }
         JobKind::Restore => format!("restored {what}: downloaded {remote}, wrote {local}"),
-        JobKind::Delete => format!("deleted backup {what} in store {store}; a later sweep frees its space"),
+        JobKind::Delete => {
+            format!("deleted backup {what} in store {store}; its space is freed by a later `cairn backup sweep`")
+        }
         JobKind::Verify => format!("verified {what} in store {store}: read {remote}"),
-        JobKind::Sweep => format!("swept store {store}: deleted {remote}"),
-        JobKind::Unspecified => format!("job {id} is done"),
+        JobKind::Sweep => format!("swept store {store}: deleted {remote} of unreferenced objects"),
+        JobKind::Unspecified => format!("job {id} finished"),
     };
     [&line]
         .into_iter()

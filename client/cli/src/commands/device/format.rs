@@ -26,29 +26,30 @@ Examples:
   cairn device format /dev/nvme0n1 --wipe 0f3b5a52-7f3e-4a63-9e0c-0d4c9f7f3a11
   cairn device format /dev/sdb --wipe-foreign /dev/sdb
 
-A device that holds anything is refused unless that is named. A blank device needs no formatting: the node that is started
-with it formats it for its cluster. A device of Cairn is formatted for its old cluster, with its UUID and a new incarnation: its
-data is gone, and the cluster knows that. Any other device is made blank. --cluster and --blank change this.")]
+A device that contains data is rejected unless you confirm with --wipe or --wipe-foreign. A blank device needs no
+formatting: a storage node formats it for its cluster at startup. A Cairn device is reformatted for its previous
+cluster and keeps its UUID, but gets a new incarnation number, which tells the cluster that its data was erased. Any
+other device is left blank. Use --cluster or --blank to override this.")]
 pub(crate) struct FormatDevice {
-    /// A block device or a file
+    /// Path of a block device or file
     #[arg(value_name = "DEVICE")]
     pub(crate) path: PathBuf,
-    /// Make a file of this size, where there is none
+    /// If the file does not exist, create it with this size, such as 100GiB
     #[arg(long, value_name = "SIZE")]
     pub(crate) size: Option<ByteSize>,
-    /// Format it for this cluster
+    /// Format the device for the cluster with this ID
     #[arg(long, value_name = "ID", conflicts_with = "blank")]
     pub(crate) cluster: Option<ClusterId>,
-    /// Only make it blank: it becomes a new device of the cluster whose node is started with it
+    /// Only erase the device; it joins as a new device when a node is started with it
     #[arg(long)]
     pub(crate) blank: bool,
-    /// Erase the device of Cairn with this UUID, and all its data
+    /// Confirm erasing a Cairn device and all its data, by giving its UUID
     #[arg(long, value_name = "UUID", conflicts_with = "wipe_foreign")]
     pub(crate) wipe: Option<DeviceUuid>,
-    /// Erase what is on it although it is not Cairn's (or too damaged to tell); DEVICE written once more
+    /// Confirm erasing data that is not Cairn's (or too damaged to identify), by repeating the DEVICE path
     #[arg(long, value_name = "DEVICE")]
     pub(crate) wipe_foreign: Option<PathBuf>,
-    /// Do not ask. What a device holds must be named all the same: --wipe, --wipe-foreign
+    /// Do not prompt for confirmation. A device that contains data still requires --wipe or --wipe-foreign
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -72,8 +73,10 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     {
         let path = args.path.display();
         let found = ByteSize(bytes);
-        return Err(Failure::usage(format!("{path} exists and has {found}, not {size}"))
-            .hint("Leave --size out, or remove the file first. A block device has the size that it has."));
+        return Err(Failure::usage(format!(
+            "{path} already exists with size {found}, not the requested {size}"
+        ))
+        .hint("Omit --size, or remove the file first. The size of a block device can't be changed."));
     }
     check_consent(args, plan.loss(), |prompt| {
         (!args.yes).then(|| prompt_user(prompt)).flatten()
@@ -103,8 +106,13 @@ fn refuse_cluster(global: &Global) -> Result<(), Failure> {
     ];
     match given.into_iter().find(|(_, is_given)| *is_given) {
         None => Ok(()),
-        Some((option, _)) => Err(Failure::usage(format!("`cairn device format` does not use {option}: nothing was changed"))
-            .hint("Say --cluster ID, as `cairn status` tells it; or leave the device blank: a node formats it for its cluster.")),
+        Some((option, _)) => Err(Failure::usage(format!(
+            "`cairn device format` does not accept {option}: nothing was changed"
+        ))
+        .hint(
+            "Use --cluster ID with the ID from `cairn status`, or leave the device blank: a storage node formats \
+                 a blank device for its cluster.",
+        )),
     }
 }
 
@@ -128,31 +136,34 @@ fn check_consent(
     match (loss, args.wipe, &args.wipe_foreign) {
         (ExistingContent::Nothing, None, _) => Ok(()),
         (ExistingContent::Nothing, Some(uuid), _) => {
-            refuse(format!("{path} is blank, it is not the device {uuid}: check the path"))
+            refuse(format!("{path} is blank, so it is not device {uuid}: check the path"))
         }
         (ExistingContent::Device(found), Some(uuid), _) if found.device.uuid == uuid => Ok(()),
         (ExistingContent::Device(found), Some(uuid), _) => {
             let found = found.device.uuid;
             refuse(format!(
-                "{path} is the device {found}, not {uuid}: nothing was changed; check the path"
+                "{path} is device {found}, not {uuid}: nothing was changed; check the path"
             ))
         }
         (ExistingContent::Device(found), None, None) => {
             let uuid = found.device.uuid.to_string();
-            let what = format!("{path} is the device {uuid} of the cluster {}", found.cluster);
+            let what = format!(
+                "{path} is already formatted as device {uuid} of cluster {}",
+                found.cluster
+            );
             confirm_by_typing(&what, "its UUID", &uuid, &format!("--wipe {uuid}"), read_reply)
         }
         (ExistingContent::Device(found), None, Some(_)) => {
             let uuid = found.device.uuid;
             let failure = Failure::new(
                 FailureKind::Refused,
-                format!("{path} is a device of Cairn, {uuid}: nothing was changed"),
+                format!("{path} is already formatted as Cairn device {uuid}: nothing was changed"),
             );
-            Err(failure.hint(format!("If its data is to be erased, say --wipe {uuid}.")))
+            Err(failure.hint(format!("To erase its data, use --wipe {uuid}.")))
         }
         (ExistingContent::Other { .. }, _, Some(again)) if *again == args.path => Ok(()),
         (ExistingContent::Other { description: message }, None, None) => {
-            let what = format!("{path} holds {message}");
+            let what = format!("{path} contains {message}");
             let again = args.path.to_string_lossy();
             confirm_by_typing(
                 &what,
@@ -165,9 +176,9 @@ fn check_consent(
         (ExistingContent::Other { description: message }, ..) => {
             let failure = Failure::new(
                 FailureKind::Refused,
-                format!("{path} holds {message}: nothing was changed"),
+                format!("{path} contains {message}: nothing was changed"),
             );
-            Err(failure.hint(format!("If it is to be erased, say --wipe-foreign {path}.")))
+            Err(failure.hint(format!("To erase it, use --wipe-foreign {path}.")))
         }
     }
 }
@@ -180,15 +191,15 @@ fn confirm_by_typing(
     flag: &str,
     read_reply: impl Fn(&str) -> Option<String>,
 ) -> Result<(), Failure> {
-    match read_reply(&format!("{what}. To erase all that is on it, type {name}: ")) {
+    match read_reply(&format!("{what}. To erase all data on it, type {name}: ")) {
         None => Err(
             Failure::new(FailureKind::Refused, format!("{what}: nothing was changed"))
-                .hint(format!("If all that is on it is to be erased, say {flag}.")),
+                .hint(format!("To erase all data on the device, use {flag}.")),
         ),
         Some(reply) if reply.trim() == expected => Ok(()),
         Some(_) => Err(Failure::new(
             FailureKind::Refused,
-            format!("that is not {name}: nothing was changed"),
+            format!("device not erased: the input does not match {name}, so nothing was changed"),
         )),
     }
 }
@@ -239,10 +250,11 @@ impl Record {
         let size = ByteSize(self.bytes);
         match (&self.uuid, &self.cluster_id) {
             (Some(uuid), Some(cluster)) => {
-                format!("{path} ({size}) is the device {uuid} of the cluster {cluster}, and holds nothing\n")
+                format!("formatted {path} ({size}) as empty device {uuid} of cluster {cluster}\n")
             }
             _ => format!(
-                "{path} ({size}) is blank: the storage node that is started with it formats it for its cluster\n"
+                "{path} ({size}) is now blank: a storage node will format it for its cluster when it starts with \
+                 this device\n"
             ),
         }
     }

@@ -23,16 +23,16 @@ Examples:
   cairn device inspect /dev/nvme0n1 --verify
   cairn device inspect disk.img --verify --json | jq '.damage[]'
 
-Nothing is written, and no node can serve the device meanwhile. It ends with code 9 when something is damaged, 3 when there
-is no device of Cairn, and 7 while a node serves it.")]
+The device is only read, and no storage node can use it during the inspection. Exit codes: 9 if damage is found, 3
+if it is not a Cairn device, 7 if a storage node is using it.")]
 pub(crate) struct InspectDevice {
-    /// A block device or a file, also a copy of one
+    /// Path of a block device or file, or of a copy of one
     #[arg(value_name = "DEVICE")]
     pub(crate) path: PathBuf,
-    /// Read every block of data and compare it with its checksum
+    /// Read every data block and verify its checksum
     #[arg(long)]
     pub(crate) verify: bool,
-    /// Look at the replicas of this volume only
+    /// Inspect only the replicas of the volume with this ID
     #[arg(long, value_name = "ID", value_parser = volume_id)]
     pub(crate) volume: Option<VolumeId>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct InspectDevice {
 fn volume_id(text: &str) -> Result<VolumeId, String> {
     let id = text
         .parse()
-        .map_err(|_| "write the number of a volume, as `cairn volume show` tells it")?;
+        .map_err(|_| "expected a numeric volume ID, as shown by `cairn volume show`")?;
     Ok(VolumeId(id))
 }
 
@@ -71,25 +71,27 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
     match &found.contents {
         Ok(_) if found.damage.total == 0 => Ok(()),
         Ok(_) => {
-            let number = output::count(found.damage.total, "damaged part");
+            let number = output::count(found.damage.total, "damaged item");
             let failure = Failure::new(FailureKind::Damaged, format!("{path}: {number}"));
-            Err(failure.hint("Replicas of the blocks are on other devices: while they are, replace this one."))
+            Err(failure.hint("Replace this device while the other replicas of the damaged blocks are still available."))
         }
         // The device is too small, so its contents were not probed at all.
         Err(OpenError::Length { .. }) => {
             let bytes = device.bytes();
-            let message = format!("{path} is no device of Cairn: it has {bytes} bytes; {}", start());
+            let message = format!("{path} is not a Cairn device: its size is {bytes} bytes; {}", start());
             Err(Failure::new(FailureKind::NotFound, message))
         }
         Err(_) if matches!(found.probe, Probe::Blank | Probe::Unfinished | Probe::Foreign { .. }) => {
             let what = match &found.probe {
-                Probe::Foreign { description: message } => format!("it holds {message}; {}", start()),
-                Probe::Unfinished => "its formatting did not end; format it again, or give it to a node".to_string(),
+                Probe::Foreign { description: message } => format!("it contains {message}; {}", start()),
+                Probe::Unfinished => {
+                    "formatting was interrupted; format it again, or start a storage node with it".to_string()
+                }
                 _ => "it is blank".to_string(),
             };
             Err(Failure::new(
                 FailureKind::NotFound,
-                format!("{path} is no device of Cairn: {what}"),
+                format!("{path} is not a Cairn device: {what}"),
             ))
         }
         Err(error @ (OpenError::Damaged { .. } | OpenError::Truncated { .. })) => {

@@ -31,5 +31,5 @@ pub(super) fn failure_of(path: &Path, error: &DeviceError) -> Failure {
         DeviceError::TooSmall { .. } | DeviceError::Sectors(_) => FailureKind::Refused,
         DeviceError::Io { .. } => FailureKind::Failed,
     };
-    Failure::new(kind, format!("can't use the device {}: {error}", path.display()))
+    Failure::new(kind, format!("can't use device {}: {error}", path.display()))
 }

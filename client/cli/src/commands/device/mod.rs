@@ -28,68 +28,75 @@ pub(crate) enum DeviceCommand {
     /// List all devices
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn device list")]
     List,
-    /// Show one device and its disk
+    /// Show details of a device and its physical disk
     #[command(after_help = "Example:\n  cairn device show bd5cf62d")]
     Show {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
     },
-    /// Change the weight, the medium or the IOPS of a device. Replicas follow in the background
+    /// Change a device's weight, medium or IOPS capacity; replicas are rebalanced in the background
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     #[command(
         after_help = "Example:\n  cairn device set bd5cf62d --weight 50\n  cairn device set bd5cf62d --medium ssd"
     )]
     Set {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
-        /// 0 to 100. With 50 balancing keeps it half as full as the others; with 0 it gets no more replicas
+        /// Balancing weight, 0 to 100. At 50 the device is kept half as full as the others; at 0 it receives no new
+        /// replicas
         #[arg(long, group = "change", value_name = "N")]
         weight: Option<u32>,
-        /// What it really is, as for a virtual disk that claims to rotate; `auto` lets its node detect that
+        /// Override the detected medium, for example for a virtual disk that is reported as rotational; `auto` restores
+        /// detection
         #[arg(long, group = "change", value_parser = ["nvme", "ssd", "hdd", "file", "auto"])]
         medium: Option<String>,
-        /// What it can do, for the admission of floors; 0 returns to the measured figure
+        /// IOPS capacity of the device, which limits the IOPS that volumes can reserve on it; 0 restores the measured
+        /// value
         #[arg(long, group = "change", value_name = "N")]
         iops: Option<u32>,
     },
-    /// Say which disk a device is, and light its slot for 15 minutes
-    #[command(after_help = "It ends with code 6 if the slot can't be lit.\n\nExample:\n  cairn device locate bd5cf62d")]
+    /// Identify a device's physical disk, and turn on its locate LED for 15 minutes
+    #[command(
+        after_help = "Exits with code 6 if the drive's locate LED can't be turned on.\n\nExample:\n  cairn device \
+            locate bd5cf62d"
+    )]
     Locate {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
-        /// Switch the light off
+        /// Turn the locate LED off
         #[arg(long)]
         off: bool,
     },
-    /// Empty a device: its replicas are made elsewhere, and it gets no new ones
+    /// Drain a device: move its replicas to other devices, and place no new ones on it
     #[command(
-        after_help = "The replicas of a dead device are rebuilt at once, without the wait of `rebuild-after`.\n\nExample:\n  cairn device drain bd5cf62d --yes"
+        after_help = "The replicas of a failed device are rebuilt immediately, without waiting for \
+             `rebuild-after`.\n\nExample:\n  cairn device drain bd5cf62d --yes"
     )]
     Drain {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
-        /// Do not ask. Needed where there is no terminal to ask on
+        /// Do not prompt for confirmation; required when not run from a terminal
         #[arg(long, short)]
         yes: bool,
     },
-    /// Let a device hold replicas again
+    /// Cancel a drain, so that the device accepts replicas again
     #[command(after_help = "Example:\n  cairn device undrain bd5cf62d")]
     Undrain {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
     },
-    /// Remove a device that holds nothing. It can't be used again until it is formatted
+    /// Remove an empty device from the cluster; it must be reformatted before reuse
     #[command(after_help = "Example:\n  cairn device remove bd5cf62d --yes")]
     Remove {
-        /// The start of its UUID, or the serial number of its disk
+        /// Device UUID (or a prefix of it), or the disk's serial number
         device: String,
-        /// Do not ask. Needed where there is no terminal to ask on
+        /// Do not prompt for confirmation; required when not run from a terminal
         #[arg(long, short)]
         yes: bool,
     },
-    /// Look at a device that no node serves: what it holds, and whether all of it can be read
+    /// Inspect an offline device: show its contents and check that they are readable
     Inspect(InspectDevice),
-    /// Format a device, or make it blank
+    /// Format or erase a device
     Format(FormatDevice),
 }
 
@@ -140,10 +147,10 @@ fn find(all: Vec<Device>, wanted: &str) -> Result<Device, Failure> {
         .filter(|it| !wanted.is_empty() && it.state() != State::Replaced && is_meant(it));
     let failure = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(only),
-        (None, _) => Failure::new(FailureKind::NotFound, format!("there is no device `{wanted}`")),
-        _ => Failure::usage(format!("`{wanted}` fits more than one device")),
+        (None, _) => Failure::new(FailureKind::NotFound, format!("device `{wanted}` not found")),
+        _ => Failure::usage(format!("`{wanted}` matches more than one device")),
     };
-    Err(failure.hint("`cairn device list` shows those that exist; with --json it shows their full UUIDs."))
+    Err(failure.hint("Run `cairn device list` to list the devices; add --json to see their full UUIDs."))
 }
 
 fn name(device: &Device) -> String {
@@ -178,10 +185,10 @@ fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(),
     })?;
     output::show(global.json, &Json(&result), || match drain {
         true => format!(
-            "{name} is being drained ({}): `cairn status` tells how far that is\n",
+            "draining {name} ({} to move): run `cairn status` to see the progress\n",
             count(result.replicas, "replica")
         ),
-        false => format!("{name} may hold replicas again, unless its node is drained\n"),
+        false => format!("{name} accepts replicas again, unless its node is being drained\n"),
     })
 }
 
@@ -200,7 +207,7 @@ fn remove(global: &Global, device: &Device, yes: bool) -> Result<(), Failure> {
 fn locate(global: &Global, device: &Device, on: bool) -> Result<(), Failure> {
     show(global, device)?;
     let end = Instant::now() + LOCATE_BOUND;
-    let error = call(global, "switch the light of the slot", async |meta| {
+    let error = call(global, "switch the drive's locate LED", async |meta| {
         loop {
             let light = meta
                 .locate_device(LocateDeviceRequest {
@@ -211,19 +218,20 @@ fn locate(global: &Global, device: &Device, on: bool) -> Result<(), Failure> {
             if !on || light.answered {
                 return Ok(light.error);
             } else if Instant::now() >= end {
-                return Ok(Some("its node does not answer".to_string()));
+                return Ok(Some("the device's storage node is not responding".to_string()));
             }
             tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
     })?;
     match (error, on) {
-        (Some(error), _) => Err(
-            Failure::new(FailureKind::Refused, format!("the slot is not lit: {error}"))
-                .hint("Find the disk by its serial number, or run `ledctl locate=PATH` on its host."),
-        ),
+        (Some(error), _) => Err(Failure::new(
+            FailureKind::Refused,
+            format!("can't turn on the drive's locate LED: {error}"),
+        )
+        .hint("Find the disk by its serial number, or run `ledctl locate=PATH` on its host.")),
         _ if global.json => Ok(()),
-        (None, true) => output::print("\nits slot is lit: --off ends that\n"),
-        (None, false) => output::print("\nits node is told to switch the light off\n"),
+        (None, true) => output::print("\nlocate LED is on: use --off to turn it off\n"),
+        (None, false) => output::print("\nrequested the storage node to turn the locate LED off\n"),
     }
 }
 
@@ -241,7 +249,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
     table.row(["node", &device.node]);
     table.row(["location", &location(&device.location)]);
     table.row(["path", or_dash(&device.path)]);
-    table.row(["by id", or_dash(&device.by_id)]);
+    table.row(["by-id path", or_dash(&device.by_id)]);
     table.row(["model", or_dash(&device.model)]);
     table.row(["serial", or_dash(&device.serial)]);
     table.row(["medium", or_dash(&device.medium)]);
@@ -252,7 +260,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
         .map_or("not measured".into(), |iops| format!("measured: {iops}"));
     table.row(["IOPS", &format!("{} ({measured})", device.iops)]);
     table.row([
-        "floors",
+        "IOPS floors",
         &format!("{} of {} IOPS", device.floor_iops, device.floor_iops_max),
     ]);
     table.row([
@@ -268,7 +276,7 @@ fn show(global: &Global, device: &Device) -> Result<(), Failure> {
 
 fn table(all: &[Device]) -> String {
     if all.is_empty() {
-        return "there is no device: `cairn serve node --help` tells how to start a storage node\n".to_string();
+        return "no devices: see `cairn serve node --help` for how to start a storage node\n".to_string();
     }
     let headings = [
         "DEVICE", "NODE", "STATE", "SIZE", "USED", "GROUPS", "WEIGHT", "MEDIUM", "MODEL", "SERIAL", "PATH",

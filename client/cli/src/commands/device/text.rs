@@ -18,7 +18,7 @@ pub(super) fn describe(record: &Record) -> String {
         text.push_str(&contents(record));
     }
     if record.damage_total > 0 {
-        text.push_str(&format!("\n{}:\n", count(record.damage_total, "damaged part")));
+        text.push_str(&format!("\n{}:\n", count(record.damage_total, "damaged item")));
         for damage in record.damage.iter().take(DAMAGE_LINES_MAX) {
             text.push_str(&format!("  {}: {}\n", damage.kind, damage.message));
         }
@@ -91,7 +91,7 @@ fn head(record: &Record) -> String {
             ),
         };
         let last = match log.last_batch {
-            "dropped" => "; one more was there and never acknowledged: it does not count",
+            "dropped" => "; one more unacknowledged commit was found and ignored",
             _ => "",
         };
         table.row(["log".to_string(), format!("{message}{last}")]);
@@ -114,7 +114,7 @@ fn head(record: &Record) -> String {
         let message = |pass: u64, doing: &str, bytes: u64, damaged: u64| {
             format!("pass {pass} {doing}, {} checked, {damaged} damaged", ByteSize(bytes))
         };
-        let running = message(scrub.pass, "under way", scrub.checked_bytes, scrub.damaged_blocks);
+        let running = message(scrub.pass, "in progress", scrub.checked_bytes, scrub.damaged_blocks);
         let finished = |pass| {
             message(
                 pass,
@@ -133,8 +133,8 @@ fn head(record: &Record) -> String {
             ByteSize(verified.data_bytes),
             ByteSize(verified.index_bytes),
             match record.damage_total {
-                0 => "all of it sound".to_string(),
-                damage => count(damage, "damaged part"),
+                0 => "no damage found".to_string(),
+                damage => count(damage, "damaged item"),
             }
         );
         table.row(["checked".to_string(), message]);
@@ -153,8 +153,11 @@ fn checkpoint(slot: &CheckpointRecord) -> String {
     match (&slot.message, slot.sequence, slot.commit) {
         (Some(message), ..) => format!("DAMAGED (block {}): {message}", slot.block),
         (None, Some(sequence), Some(commit)) => {
-            let used = if slot.used { ", used" } else { "" };
-            format!("number {sequence}, up to commit {commit} (block {}){used}", slot.block)
+            let used = if slot.used { ", in use" } else { "" };
+            format!(
+                "sequence {sequence}, up to commit {commit} (block {}){used}",
+                slot.block
+            )
         }
         (None, ..) => format!("empty (block {})", slot.block),
     }
@@ -163,7 +166,7 @@ fn checkpoint(slot: &CheckpointRecord) -> String {
 fn contents(record: &Record) -> String {
     let mut text = String::new();
     if !record.seals.is_empty() {
-        let mut table = Table::new(&["SEALED VOLUME", "GENERATION", "DESCRIPTOR"]).right(&[0, 1, 2]);
+        let mut table = Table::new(&["FENCED VOLUME", "GENERATION", "DESCRIPTOR REVISION"]).right(&[0, 1, 2]);
         for seal in record.seals.iter().take(SEAL_LINES_MAX) {
             let revision = seal
                 .descriptor_revision

@@ -24,11 +24,12 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     let path = &args.file;
     let may_replace = |old: std::fs::Metadata| old.is_file() && (old.len() == 0 || Backup::is_at(path));
     if !path.symlink_metadata().map_or(true, may_replace) {
-        let what = format!("{} exists, and is no backup", path.display());
-        return Err(Failure::new(FailureKind::Exists, what).hint("Name another file."));
+        let what = format!("{} already exists and is not a metadata backup", path.display());
+        return Err(Failure::new(FailureKind::Exists, what).hint("Specify another file name."));
     }
     let meta = meta_client(global)?;
-    let bytes = block_on(meta.backup()).map_err(|error| Failure::of_meta("back up", &meta.endpoints(), &error))?;
+    let bytes =
+        block_on(meta.backup()).map_err(|error| Failure::of_meta("back up the metadata", &meta.endpoints(), &error))?;
     let Backup { time_ms, state } = Backup::decode(&bytes).map_err(Failure::failed)?;
     atomic_file::write_bytes(path, 0o600, &bytes).map_err(|error| Failure::unwritable(path, &error))?;
     let file = path.display().to_string();
@@ -43,7 +44,10 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     output::show(global.json, &written, || {
         let volumes = count(volumes as u64, "volume");
         let time = utc(time_ms);
-        format!("{file} has the metadata of {volumes} as of {time}\nthe cluster key is not in it: keep a copy, too\n")
+        format!(
+            "backed up the metadata of {volumes} to {file}, as of {time}\nthe backup does not contain the cluster \
+             key: also keep a copy of a metadata server's credential file\n"
+        )
     })
 }
 
@@ -62,7 +66,7 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
         ),
         false => (
             with_old_key(args, &server, old, context::credential(global, &config)?)?,
-            "if the address is new, add it to `meta` in the credential file of each host",
+            "if the server's address has changed, add it to `meta` in the credential file of each host",
         ),
     };
     let path = path.display().to_string();
@@ -73,10 +77,9 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
         &json!({ "dir": dir, "id": server.id, "credential_file": path }),
         || {
             format!(
-                "{dir} is ready for the recovery\n\
-             1. start the server: cairn serve meta --dir {dir_argument} --listen {address} --credential {path_argument}\n\
-             2. {hosts}\n\
-             3. see the nodes report: cairn meta recover status --credential {path_argument}\n",
+                "{dir} is ready for metadata recovery\n1. start the server: cairn serve meta --dir {dir_argument} \
+                 --listen {address} --credential {path_argument}\n2. {hosts}\n3. check that the nodes report in: \
+                 cairn meta recover status --credential {path_argument}\n",
                 dir_argument = quote_path(&dir),
                 path_argument = quote_path(&path)
             )
@@ -95,10 +98,14 @@ fn check_no_leader(credential: &Credential) -> Result<(), Failure> {
     match status.ok().filter(|status| status.is_from_leader()) {
         Some(status) => Err(Failure::new(
             FailureKind::Refused,
-            format!("the cluster has a leader at {}", status.leader_address()),
+            format!(
+                "refusing to recover: the cluster still has a metadata leader at {}",
+                status.leader_address()
+            ),
         )
         .hint(
-            "A recovery stops these servers for good. Stop them first if that is meant. Practise on another cluster.",
+            "Recovery permanently disables the existing metadata servers. If you intend that, stop them first. To \
+             practise recovery, use a test cluster.",
         )),
         None => Ok(()),
     }
@@ -116,9 +123,9 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: LoadedC
     let key = credential.cluster_key.clone().ok_or_else(|| {
         Failure::new(
             FailureKind::Denied,
-            format!("{} does not hold the cluster key", path.display()),
+            format!("{} does not contain the cluster key", path.display()),
         )
-        .hint("Use the credential of a metadata server. If all of these are lost, see --new-key.")
+        .hint("Use the credential file of a metadata server. If all of them are lost, see --new-key.")
     })?;
     let bootstrap = Bootstrap::with_key(credential.cluster, key, server.id, &server.address);
     let mut bootstrap = bootstrap
@@ -132,7 +139,7 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: LoadedC
         credential.meta.insert(0, server.address.clone());
         if let Err(error) = credential.save(&path) {
             output::print_stderr(format_args!(
-                "can't add {} to {}: {error}",
+                "can't add metadata server address {} to credential file {}: {error}",
                 server.address,
                 path.display()
             ));
@@ -143,7 +150,8 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: LoadedC
 
 fn with_new_key(args: &RecoverMeta, server: &Server, old: Backup, path: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let cluster = args.cluster.or(old.state.cluster()).ok_or_else(|| {
-        Failure::usage("--new-key needs --cluster ID").hint("Each credential file has the id, and so has each device.")
+        Failure::usage("--new-key requires --cluster ID")
+            .hint("The cluster ID is recorded in every credential file and on every device.")
     })?;
     let bootstrap = Bootstrap::with_key(cluster, ClusterKey(*random()), server.id, &server.address);
     let mut bootstrap = bootstrap

@@ -22,12 +22,12 @@ use crate::output::{self, confirm, count};
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The backup does not hold the cluster key: keep a copy of the credential file, too.
+The backup does not contain the cluster key: also keep a copy of a metadata server's credential file.
 
 Example:
   cairn meta backup /mnt/safe/meta.backup")]
 pub(crate) struct BackupMeta {
-    /// Where to write it; an older backup there is replaced
+    /// Output file; an existing backup at this path is replaced
     pub(crate) file: PathBuf,
 }
 
@@ -35,8 +35,9 @@ pub(crate) struct BackupMeta {
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
-Without a subcommand it makes the directory of one new metadata server. The devices tell that server what they hold, and
-running guests go on. A backup or a survivor adds volumes that were never used, credentials, and the list of devices.
+Without a subcommand, creates the data directory of one new metadata server. That server rebuilds the metadata from
+what the devices report, while running guests continue their I/O. A backup, or the directory of a surviving metadata
+server, also restores volumes that were never used, credentials, and the list of devices.
 
 Example:
   cairn meta recover --dir /var/lib/cairn/new --advertise 10.0.0.1:7401 --credential meta.cairn --backup meta.backup
@@ -49,32 +50,32 @@ pub(crate) struct RecoverMeta {
     pub(crate) command: Option<RecoverCommand>,
     #[command(flatten)]
     pub(crate) server: FirstServer,
-    /// Begin with this backup
+    /// Start the recovery from this metadata backup
     #[arg(long, value_name = "FILE", conflicts_with = "from_dir")]
     pub(crate) backup: Option<PathBuf>,
-    /// Begin with the directory of a stopped metadata server, or with an old copy of one
+    /// Start the recovery from the data directory of a stopped metadata server, or from an old copy of it
     #[arg(long, value_name = "DIR")]
     pub(crate) from_dir: Option<PathBuf>,
-    /// The cluster key is lost too: generate one, and write it to --credential [default: DIR/meta.cairn]. Each host then
-    /// needs a new credential
+    /// Use if the cluster key is also lost: generate a new key and write it to --credential [default: DIR/meta.cairn].
+    /// Every host then needs a new credential
     #[arg(long)]
     pub(crate) new_key: bool,
-    /// Even if the old metadata servers still have a leader
+    /// Recover even if the old metadata servers still have a leader
     #[arg(long)]
     pub(crate) force: bool,
-    /// With --new-key: the cluster's id, as `cairn device inspect` shows it [default: that of the backup]
+    /// With --new-key: the cluster ID, as shown by `cairn device inspect` [default: the ID in the backup]
     #[arg(long, value_name = "ID", requires = "new_key")]
     pub(crate) cluster: Option<ClusterId>,
 }
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum RecoverCommand {
-    /// Show which nodes were heard, and which volumes are complete
+    /// Show which nodes have reported, and which volumes are fully recovered
     #[command(after_help = "Example:\n  cairn meta recover status")]
     Status,
-    /// End the recovery, and serve the volumes that are complete
+    /// Finish the recovery, and bring the fully recovered volumes online
     Finish(FinishRecovery),
-    /// Delete a volume that is not served; of a served volume, give up the late replicas
+    /// Delete an unrecovered volume, or discard a recovered volume's late-reported replicas
     Discard(DiscardArgs),
 }
 
@@ -83,7 +84,7 @@ pub(crate) enum RecoverCommand {
     after_help = "Example:\n  cairn meta recover finish\n  cairn meta recover finish --lost 3f2a --accept-loss vm1"
 )]
 pub(crate) struct FinishRecovery {
-    /// Serve this volume from the replicas that were heard, although writes may be missing; may be repeated
+    /// Bring this volume online from the replicas reported so far, accepting that writes may be lost; may be repeated
     #[arg(long, value_name = "VOLUME")]
     pub(crate) accept_loss: Vec<String>,
     #[command(flatten)]
@@ -93,9 +94,9 @@ pub(crate) struct FinishRecovery {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume adopt 57")]
 pub(crate) struct AdoptVolume {
-    /// Its id or name, as `cairn meta recover status` shows them
+    /// Volume ID or name, as shown by `cairn meta recover status`
     pub(crate) volume: String,
-    /// Serve it from the replicas that were heard, although writes may be missing
+    /// Bring the volume online from the replicas reported so far, accepting that writes may be lost
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
@@ -104,10 +105,10 @@ pub(crate) struct AdoptVolume {
 
 #[derive(Args, Debug)]
 pub(crate) struct GiveUpArgs {
-    /// Do not wait for this device, which must be switched off: the start of its UUID; may be repeated
+    /// Declare the device with this UUID prefix lost instead of waiting for it; it must be powered off. May be repeated
     #[arg(long, value_name = "DEVICE")]
     pub(crate) lost: Vec<String>,
-    /// Do not ask before devices or writes are given up
+    /// Do not prompt for confirmation before declaring devices lost or accepting data loss
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -115,9 +116,9 @@ pub(crate) struct GiveUpArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn meta recover discard 57 --yes")]
 pub(crate) struct DiscardArgs {
-    /// Its id or name, as `cairn meta recover status` shows them
+    /// Volume ID or name, as shown by `cairn meta recover status`
     pub(crate) volume: String,
-    /// Do not ask. Needed where there is no terminal to ask on
+    /// Do not prompt for confirmation; required when not run from a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -140,7 +141,7 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
 async fn fetch_report(meta: &MetaClient) -> Result<Report, Failure> {
     let mut response = meta.get_recovery(admin::GetRecoveryRequest {}).await;
     if response.as_ref().is_err_and(|error| error.outcome_unknown) {
-        output::print_stderr("the server is busy: waiting, for it may have many volumes to go through");
+        output::print_stderr("the metadata server is busy, possibly processing many volumes: waiting for its response");
         response = meta
             .clone()
             .with_attempt_deadline(RECOVERY_PATIENCE)
@@ -149,13 +150,13 @@ async fn fetch_report(meta: &MetaClient) -> Result<Report, Failure> {
     }
     response
         .map(Report)
-        .map_err(|error| Failure::of_meta("look at the recovery", &meta.endpoints(), &error))
+        .map_err(|error| Failure::of_meta("get the recovery status", &meta.endpoints(), &error))
 }
 
 async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Failure> {
     let mut report = fetch_report(meta).await?;
     if report.awaits_clients && std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-        output::print_stderr("waiting for running clients to report, at most 30 s");
+        output::print_stderr("waiting up to 30 s for running clients to report to the metadata server");
     }
     while report.awaits_clients {
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
@@ -197,7 +198,7 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
     };
     let response = meta.adopt_volume(request).await;
     let volume = response.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;
-    let message = format!("volume {} is served as {}\n", volume.id, volume.name);
+    let message = format!("adopted volume {}: it is now available as {}\n", volume.id, volume.name);
     output::show(global.json, &Json(&volume), || message)
 }
 
@@ -210,14 +211,17 @@ fn confirm_lost_devices(report: &Report, args: &GiveUpArgs, accept_loss: &[Strin
     if !lost.is_empty() {
         let devices = count(lost.len() as u64, "device");
         confirm(
-            &format!("{}Give up only what is switched off. Give up {devices}?", report.risk()),
+            &format!(
+                "{}Only devices that are powered off may be declared lost. Declare {devices} lost?",
+                report.risk()
+            ),
             args.yes,
         )?;
     }
     if !accept_loss.is_empty() {
         confirm(
             &format!(
-                "Serve {} although acknowledged writes may be missing?",
+                "Bring {} online even though acknowledged writes may be missing?",
                 accept_loss.join(", ")
             ),
             args.yes,
@@ -230,11 +234,14 @@ async fn discard(meta: &MetaClient, args: &DiscardArgs) -> Result<Report, Failur
     let report = fetch_report(meta).await?;
     let volume_id = report.volume_id(&args.volume)?;
     let what = if report.has_newer_copy(volume_id) {
-        "the late replicas, which may be newer,"
+        "the replicas that reported late, which may hold newer data,"
     } else {
         "all data"
     };
-    let prompt = format!("Erase {what} of volume {} for good?", report.volume_message(volume_id));
+    let prompt = format!(
+        "Permanently erase {what} of volume {}?",
+        report.volume_message(volume_id)
+    );
     let response = super::run_confirmed(meta, "discard the replicas", (&prompt, args.yes), async |meta| {
         meta.discard_found(admin::DiscardFoundRequest { volume_id }).await
     });

@@ -81,42 +81,47 @@ impl Report {
             .filter(|volume| volume.may_be_newer)
             .map(|volume| volume.name.clone());
         format!(
-            "The recovery began with {}. Missing devices may have volumes that nobody knows, and newer content of: {}.\n",
+            "The recovery started from {}. The missing devices may hold unknown volumes, and newer data for these \
+             volumes: {}.\n",
             self.source(),
             listed(&Vec::from_iter(names))
         )
     }
 
     fn source(&self) -> String {
-        self.source_unix_ms.map_or("no metadata".to_string(), |time| {
-            format!("the metadata of {}", utc(time))
-        })
+        self.source_unix_ms
+            .map_or("the devices alone (no metadata backup)".to_string(), |time| {
+                format!("the metadata as of {}", utc(time))
+            })
     }
 
     pub(super) fn text(&self) -> String {
         if !self.recovering && self.nodes_heard.is_empty() && self.source_unix_ms.is_none() {
-            return "this cluster was never recovered\n".to_string();
+            return "no metadata recovery has been run on this cluster\n".to_string();
         }
         let mut head = Table::pairs();
-        let phase = if self.recovering { "under way" } else { "finished" };
-        head.row(["recovery", &format!("{phase}; it began with {}", self.source())]);
-        head.row(["nodes heard", &listed(&self.nodes_heard)]);
+        let phase = if self.recovering { "in progress" } else { "finished" };
+        head.row(["recovery", &format!("{phase}; started from {}", self.source())]);
+        head.row(["nodes reporting", &listed(&self.nodes_heard)]);
         for admin::MissingDevice { uuid, node } in &self.missing_devices {
             head.row([
                 "missing device",
-                &format!("{uuid} of {}", node.as_deref().unwrap_or("an unknown node")),
+                &format!("{uuid:.8} (node: {})", node.as_deref().unwrap_or("unknown")),
             ]);
         }
         if !self.principals_returned.is_empty() {
             let names = listed(&self.principals_returned);
-            head.row(["credentials", &format!("listed again: {names}")]);
+            head.row(["credentials", &format!("re-registered: {names}")]);
         }
         if self.volumes.is_empty() {
             return format!("{}\n{}", head.render(), self.advice());
         }
         head.row([
             "volumes",
-            &format!("{} wait, {} of them complete", self.volume_count, self.complete_count),
+            &format!(
+                "{} pending, {} of them complete",
+                self.volume_count, self.complete_count
+            ),
         ]);
         let mut table = Table::new(&["ID", "NAME", "SIZE", "STATE"]);
         for volume in &self.volumes {
@@ -127,7 +132,7 @@ impl Report {
                 match volume.state() {
                     RecoveredState::Complete => "complete",
                     RecoveredState::Incomplete => "incomplete",
-                    RecoveredState::NotSeen | RecoveredState::Unspecified => "not seen",
+                    RecoveredState::NotSeen | RecoveredState::Unspecified => "no replica found",
                     RecoveredState::NewerReplica => "newer replica",
                 },
             ]);
@@ -137,14 +142,17 @@ impl Report {
 
     fn advice(&self) -> String {
         let next = match self.recovering {
-            true if self.missing_devices.is_empty() => "When all your nodes are listed: cairn meta recover finish",
-            true => "Start the missing nodes. Or switch them off, and: cairn meta recover finish --lost DEVICE",
+            true if self.missing_devices.is_empty() => {
+                "When all storage nodes are listed above, run: cairn meta recover finish"
+            }
+            true => "Start the missing nodes, or power them off and run: cairn meta recover finish --lost DEVICE",
             false if self.volumes.is_empty() => {
-                "All known volumes are served. `cairn serve meta --join` adds metadata servers."
+                "All known volumes are online. Add more metadata servers with `cairn serve meta --join`."
             }
             false => {
-                "Bring missing devices back. `cairn volume adopt ID` serves a volume that waits.\n\
-                      `cairn meta recover discard ID` erases it; for a `newer replica` it erases only the late replicas."
+                "Bring the missing devices back online. Run `cairn volume adopt ID` to bring a pending volume \
+                 online, or\n`cairn meta recover discard ID` to erase it; in state `newer replica`, this erases only \
+                 the replicas that reported late."
             }
         };
         let risk = if self.missing_devices.is_empty() {
@@ -152,15 +160,23 @@ impl Report {
         } else {
             self.risk()
         };
-        format!("{risk}People and tools that are listed again need `cairn access confirm NAME`.\n{next}\n")
+        format!(
+            "{risk}Re-registered credentials of users and tools must be confirmed with `cairn access confirm \
+             NAME`.\n{next}\n"
+        )
     }
 }
 
 fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result<T, Failure> {
     let failure = match (found.next(), found.next()) {
         (Some(one), None) => return Ok(one),
-        (None, _) => Failure::new(FailureKind::NotFound, format!("the recovery knows no {what} `{text}`")),
-        _ => Failure::usage(format!("`{text}` means more than one {what}")),
+        (None, _) => Failure::new(
+            FailureKind::NotFound,
+            format!("{what} `{text}` not found in the recovery status"),
+        ),
+        _ => Failure::usage(format!("`{text}` matches more than one {what}")),
     };
-    Err(failure.hint("`cairn meta recover status` shows the ids. Write `id:7` if a volume is named 7."))
+    Err(failure.hint(
+        "Run `cairn meta recover status` to see the IDs. Use `id:7` to select ID 7 if another volume is named 7.",
+    ))
 }

@@ -30,7 +30,7 @@ fn an_operator_works_and_follows_faults_in_a_browser() {
     maintain_a_node(&dev, &browser);
     lose_the_metadata_servers(&dev, &browser);
     let _dir = dev.kill_all();
-    browser.sees("#lost", "The console does not answer");
+    browser.sees("#lost", "The console is not responding");
 }
 
 #[track_caller]
@@ -153,7 +153,7 @@ fn maintain_a_node(dev: &Dev, browser: &Browser) {
     browser.click("node-1");
     act(
         browser,
-        "Maintain",
+        "Start maintenance",
         &[("time", "1h"), ("confirm", "node-1")],
         "node maintenance node-1 1h",
     );

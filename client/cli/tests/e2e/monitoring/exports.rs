@@ -38,7 +38,7 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
         &dev,
         6,
         &format!("explain stop {name}"),
-        "guests that stop with the host  vm1: ",
+        "guests that would lose their disk  vm1: ",
     );
     says(&dev, 6, &format!("export remove {name}"), "is up");
     says(&dev, 3, "export remove nobody", "no export `nobody`");

@@ -1,12 +1,12 @@
 {{- define "cairn.image" -}}
-{{ required "name the image: --set image=REGISTRY/cairn-csi:VERSION" .Values.image | quote }}
+{{ required "the image is required: use --set image=REGISTRY/cairn-csi:VERSION" .Values.image | quote }}
 {{- end }}
 
 {{- define "cairn.unprivileged" -}}
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 {{- end }}
 
-{{/* Disks must go on when the pods' network fails, and when the node is drained or short of memory. */}}
+{{/* Disks must keep working when the pod network fails, and when the node is drained or short of memory. */}}
 {{- define "cairn.daemon" -}}
 hostNetwork: true
 priorityClassName: system-node-critical

@@ -18,7 +18,7 @@ spec:
       labels: {app.kubernetes.io/name: cairn-controller}
     spec:
       serviceAccountName: cairn-controller
-      # It reaches the metadata servers as the exports do.
+      # The controller reaches the metadata servers the same way as the exports.
       hostNetwork: true
       priorityClassName: system-cluster-critical
       enableServiceLinks: false

@@ -3,7 +3,7 @@ kind: CSIDriver
 metadata:
   name: cairn.csi
 spec:
-  # Cairn itself keeps the pods of two nodes apart. So no stale VolumeAttachment can hold a pod back.
+  # Cairn itself prevents concurrent use from two nodes, so no stale VolumeAttachment can block a pod.
   attachRequired: false
   podInfoOnMount: true
   fsGroupPolicy: File

@@ -6,7 +6,7 @@ metadata:
 data:
   cairn.toml: |
     version = 1
-    # Cairn follows no link to a secret file. The kubelet keeps the files themselves in `..data`.
+    # Cairn does not follow symlinks to secret files. The kubelet keeps the real files in `..data`.
     kek_dir = "/etc/cairn/..data"
     [cluster]
     credential = "/etc/cairn/..data/credential"
@@ -19,7 +19,7 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: cairn-export}
-  # The plugin is updated first, and fetches the image. Else all disks of a node would wait for the registry.
+  # The plugin is updated first, and pulls the image. Otherwise all disks of a node would block on the pull.
   updateStrategy: {type: OnDelete}
   template:
     metadata:

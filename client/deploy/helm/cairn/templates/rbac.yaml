@@ -12,7 +12,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ . }}}
 subjects: [{kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}]
 ---
 {{- end }}
-# A pod's labels tell to which of KubeVirt's VMs it belongs.
+# A pod's labels identify the KubeVirt VM that it belongs to.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -37,7 +37,7 @@ pub(super) fn check(driver: Driver) -> io::Result<()> {
     match capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN) {
         true => Ok(()),
         false => Err(io::Error::other(
-            "the export lacks CAP_SYS_ADMIN: use the service cairn-block, or run it as root",
+            "the export needs CAP_SYS_ADMIN for block devices: use the cairn-block service, or run the export as root",
         )),
     }
 }
@@ -76,12 +76,14 @@ pub(super) fn release(device: &Device) -> Result<(), AttachError> {
     let in_use = |why: &str| Err(AttachError::InUse(why.to_string()));
     let file = match opened {
         _ if !is_ours(device)? => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return in_use("it is mounted or claimed"),
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            return in_use("the block device is mounted or opened exclusively");
+        }
         opened => opened?,
     };
     match device.driver == Driver::Loop || nbd::close_last(device, file)? {
         true => Ok(()),
-        false => in_use("a program or a loop device has it open"),
+        false => in_use("the block device is held open by a process or a loop device"),
     }
 }
 

@@ -33,9 +33,11 @@ const PATH: &str = "/dev/nbd";
 pub(super) fn open() -> io::Result<Family> {
     Family::open("nbd").map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::other(
-            "the kernel has no module `nbd`: run `modprobe nbd` on the host, or install a kernel that has it",
+            "the `nbd` kernel module is not loaded: run `modprobe nbd` on the host, or install a kernel that has it",
         ),
-        _ => io::Error::other(format!("can't reach the kernel's module `nbd` over netlink: {error}")),
+        _ => io::Error::other(format!(
+            "can't communicate with the `nbd` kernel module over netlink: {error}"
+        )),
     })
 }
 
@@ -55,7 +57,9 @@ pub(super) fn connect(device: &Device, socket: &UnixStream) -> io::Result<PathBu
     let path = PathBuf::from(format!("{PATH}{}", u32::from_ne_bytes(index)));
     if matches!(guest_at(&path), Ok(None)) {
         nbd.call(DISCONNECT, &[attribute(INDEX, index)])?;
-        return Err(io::Error::other("the module `nbd` is too old: use Linux 5.14 or newer"));
+        return Err(io::Error::other(
+            "the `nbd` kernel module is too old: use Linux 5.14 or newer",
+        ));
     }
     Ok(path)
 }
@@ -70,7 +74,7 @@ pub(in crate::block) fn resize(device: &Device, bytes: u64) -> io::Result<()> {
     }
     match reconfigure(device, number(SIZE_BYTES, bytes))? {
         true => Ok(()),
-        false => Err(io::Error::other("the device is gone")),
+        false => Err(io::Error::other("the NBD block device no longer exists")),
     }
 }
 

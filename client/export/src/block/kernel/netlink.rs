@@ -78,5 +78,5 @@ pub(super) fn find<const N: usize>(attributes: &[u8], kind: u16) -> io::Result<[
 
 fn field<const N: usize>(bytes: &[u8], at: usize) -> io::Result<[u8; N]> {
     let field = bytes.get(at..).and_then(|rest| rest.first_chunk().copied());
-    field.ok_or_else(|| io::Error::other("the kernel's answer is too short"))
+    field.ok_or_else(|| io::Error::other("truncated netlink response from the kernel"))
 }

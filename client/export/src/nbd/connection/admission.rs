@@ -206,7 +206,9 @@ impl Connection {
         }
         if self.is_unauthenticated() {
             if self.channel.received_bytes() > UNAUTHENTICATED_BYTES_MAX as u64 {
-                return Err(EndReason::Unauthenticated("it sent too much"));
+                return Err(EndReason::Unauthenticated(
+                    "the client sent too much data before authenticating",
+                ));
             }
             if self.channel.received_bytes() > 0 {
                 self.export.admission().pending.mark_active(&cx.address());
@@ -220,7 +222,7 @@ impl Connection {
 
     pub(super) fn record_refusal(&self, cx: &mut Context<'_>, message: &dyn fmt::Display) {
         if self.export.count_refusal(cx) {
-            tracing::warn!(from = %self.describe_client(), "an NBD client is refused: {message}");
+            tracing::warn!(from = %self.describe_client(), "NBD client rejected: {message}");
         }
     }
 }

@@ -86,7 +86,10 @@ impl Connection {
     /// failing, so that the client still gets the `base:allocation` context.
     pub(super) fn handle_bitmap_list(&mut self, result: Result<Bases, MetaError>) {
         if let Err(error @ MetaError::Unreachable(_)) = &result {
-            tracing::warn!(export = self.name, "an NBD client gets no dirty bitmaps: {error}");
+            tracing::warn!(
+                export = self.name,
+                "can't provide dirty bitmaps to an NBD client: {error}"
+            );
         }
         let bases = result
             .ok()
@@ -143,7 +146,10 @@ impl Connection {
         let next_log = &mut self.export.admission().next_wait_log;
         if now >= *next_log {
             *next_log = now + WARNING_PERIOD;
-            tracing::warn!(volume = self.name, "NBD clients wait: {why}");
+            tracing::warn!(
+                volume = self.name,
+                "can't open the volume yet, so NBD clients are waiting: {why}"
+            );
         }
     }
 
@@ -159,7 +165,8 @@ impl Connection {
             .iter()
             .any(|it| *it != protocol::Context::Allocation);
         if has_bitmaps && self.bitmaps_of != Some(disk_id(&volume)) {
-            let why = "another disk has got its name since the dirty bitmaps were selected";
+            let why = "the export name now refers to a different volume or snapshot than when the dirty bitmaps were \
+                 selected";
             return Err(EndReason::Closed(CloseReason::Refused(why.to_string())));
         }
         if !self
@@ -187,7 +194,10 @@ impl Connection {
         let name = &volume.name;
         if mode == ClaimMode::Direct && !self.export.is_read_only(name) {
             let who = &guest.description;
-            tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
+            tracing::warn!(
+                "{who} connected without a guest ID, so it can't be fenced and could take the volume back from \
+                 another client: connect with the export name `{name}:ID`"
+            );
         }
         self.export.roster.record_guest(volume.id, &guest);
         self.guest = guest.clone();
@@ -198,7 +208,7 @@ impl Connection {
         tracing::debug!(
             export = name,
             structured = negotiated.structured,
-            "an NBD connection started"
+            "NBD connection established"
         );
         let mut transmission = Transmission::new(negotiated, &rest, TransmissionLimits::default());
         transmission.set_paused(self.registration.is_paused());

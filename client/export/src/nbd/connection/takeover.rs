@@ -69,7 +69,7 @@ impl Connection {
         else {
             self.leave_pending(cx);
             return Err(io::Error::other(format!(
-                "{} may not open `{}` any more",
+                "{} is no longer permitted to open `{}`",
                 self.describe_client(),
                 self.name
             )));

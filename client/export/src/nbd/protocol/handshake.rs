@@ -29,7 +29,7 @@ pub struct ExportInfo {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// The requested export does not exist.
-    #[error("there is no such volume: `cairn volume list` shows those that exist")]
+    #[error("volume not found: see `cairn volume list`")]
     Unknown,
     /// The server is shutting down.
     #[error("the server is shutting down")]
@@ -38,7 +38,7 @@ pub enum Refusal {
     #[error("{0}")]
     Unavailable(String),
     /// The client must start TLS first.
-    #[error("this export wants TLS and a guest's certificate: use nbds://, or `tls-creds` with QEMU")]
+    #[error("this export requires TLS and a guest certificate: use nbds://, or `tls-creds` with QEMU")]
     TlsRequired,
     /// The client is not authorized. Contains a human-readable reason.
     #[error("{0}")]
@@ -63,7 +63,7 @@ pub enum CloseReason {
     #[error("the client disconnected")]
     Finished,
     /// A message began with the wrong magic number, so the peer is not speaking NBD.
-    #[error("not the NBD protocol: the {message_kind} starts with {found:#x}")]
+    #[error("NBD protocol error: the {message_kind} has the invalid magic number {found:#x}")]
     BadMagic {
         /// Kind of message that was expected: "option" or "request".
         message_kind: &'static str,
@@ -82,13 +82,13 @@ pub enum CloseReason {
         length: u32,
     },
     /// The client sent more than `OPTIONS_MAX` options.
-    #[error("the client sent more than {OPTIONS_MAX} options")]
+    #[error("the client sent more than {OPTIONS_MAX} options in the NBD handshake")]
     TooManyOptions,
     /// Unencrypted bytes followed `NBD_OPT_STARTTLS`.
-    #[error("plain bytes followed the request to start TLS")]
+    #[error("the client sent unencrypted data after its STARTTLS request")]
     PlainAfterStartTls,
     /// The export was denied, and the client used `NBD_OPT_EXPORT_NAME`, which has no error reply.
-    #[error("the export was refused: {0}")]
+    #[error("the request to open the NBD export was rejected: {0}")]
     Refused(String),
 }
 
@@ -245,7 +245,7 @@ impl Handshake {
                 self.send(out);
             }
             Ok(names) => {
-                let message = format!("there are {} volumes, too many to list here", names.len());
+                let message = format!("too many volumes to list over NBD ({})", names.len());
                 self.reply(option::LIST, option_reply::ERR_TOO_BIG, message.as_bytes());
             }
             Err(refusal) => self.refuse(option::LIST, &refusal),
@@ -349,7 +349,7 @@ impl Handshake {
         };
         if length > OPTION_SKIP_BYTES_MAX {
             self.close(CloseReason::TooLong {
-                what: "an option",
+                what: "an NBD option",
                 length,
             });
             return false;
@@ -388,7 +388,7 @@ impl Handshake {
         }
         self.state = State::Option;
         if option == option::EXPORT_NAME {
-            self.close(CloseReason::Refused("its name is too long".to_string()));
+            self.close(CloseReason::Refused("the export name is too long".to_string()));
             return false;
         }
         self.reply(option, option_reply::ERR_TOO_BIG, b"the option is longer than 16 KiB");

@@ -8,7 +8,7 @@ use super::limits::STRING_BYTES_MAX;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ParseError(pub(super) &'static str);
 
-const TRUNCATED: ParseError = ParseError("the option's data ends too early");
+const TRUNCATED: ParseError = ParseError("the NBD option's data is truncated");
 
 /// Parsed data of `NBD_OPT_INFO` or `NBD_OPT_GO`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,7 +23,7 @@ impl<'a> InfoRequest<'a> {
         let count = data.try_get_u16().map_err(|_| TRUNCATED)?;
         if data.len() != usize::from(count) * 2 {
             return Err(ParseError(
-                "the number of information requests does not fit the option's length",
+                "the number of information requests does not match the NBD option's length",
             ));
         }
         Ok(InfoRequest { name, requests: data })
@@ -53,7 +53,7 @@ impl<'a> MetaContextRequest<'a> {
             queries.push(string(&mut data)?);
         }
         if !data.is_empty() {
-            return Err(ParseError("bytes stand after the last query"));
+            return Err(ParseError("the NBD option has trailing bytes after its last query"));
         }
         Ok(MetaContextRequest { name, queries })
     }
@@ -62,11 +62,13 @@ impl<'a> MetaContextRequest<'a> {
 /// Parses all of `data` as one protocol string: UTF-8 without zero bytes.
 pub(super) fn parse_entire_string(data: &[u8]) -> Result<&str, ParseError> {
     if data.len() > STRING_BYTES_MAX {
-        return Err(ParseError("a string is longer than 4096 bytes"));
+        return Err(ParseError("a string in the NBD option is longer than 4096 bytes"));
     }
     match std::str::from_utf8(data) {
         Ok(text) if !text.contains('\0') => Ok(text),
-        _ => Err(ParseError("a string is not UTF-8 without zero bytes")),
+        _ => Err(ParseError(
+            "a string in the NBD option is not valid UTF-8, or contains a NUL byte",
+        )),
     }
 }
 

@@ -62,14 +62,20 @@ impl RequestHeader {
         if self.command == command::FLUSH {
             return match (self.offset, self.length) {
                 (0, 0) => Ok(Some(VolumeOp::Flush)),
-                _ => Err(refused(Errno::Invalid, "a flush takes no offset and no length")),
+                _ => Err(refused(
+                    Errno::Invalid,
+                    "a flush request must have offset 0 and length 0",
+                )),
             };
         }
         if self.length == 0 {
             // The specification leaves zero-length requests undefined. Treat them as no-ops, except for block status,
             // which has nothing to report.
             return match self.command {
-                command::BLOCK_STATUS => Err(refused(Errno::Invalid, "a block status needs a length")),
+                command::BLOCK_STATUS => Err(refused(
+                    Errno::Invalid,
+                    "a block status request must have a non-zero length",
+                )),
                 _ => Ok(None),
             };
         }
@@ -87,10 +93,13 @@ impl RequestHeader {
                 } else {
                     Errno::Invalid
                 };
-                return Err(refused(errno, "a read is longer than 32 MiB"));
+                return Err(refused(errno, "the read request exceeds the maximum of 32 MiB"));
             }
             command::WRITE if self.length > PAYLOAD_BYTES_MAX => {
-                return Err(refused(Errno::Invalid, "a write is longer than 32 MiB"));
+                return Err(refused(
+                    Errno::Invalid,
+                    "the write request exceeds the maximum of 32 MiB",
+                ));
             }
             command::READ => VolumeOp::Read {
                 offset,
@@ -106,7 +115,7 @@ impl RequestHeader {
                     // Zeroing whole blocks is one run-length record, but partial blocks need a read-modify-write.
                     return Err(refused(
                         Errno::NotSupported,
-                        "only whole blocks of 4096 bytes are zeroed fast",
+                        "fast zeroing is only supported for whole 4096-byte blocks",
                     ));
                 }
                 VolumeOp::WriteZeroes {
@@ -126,14 +135,19 @@ impl RequestHeader {
             command::READ | command::WRITE | command::FLUSH | command::TRIM => 0,
             command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
             command::BLOCK_STATUS if !negotiated.contexts.is_empty() => command_flag::REQ_ONE,
-            command::BLOCK_STATUS => return Err(refused(Errno::Invalid, "no metadata context was negotiated")),
-            _ => return Err(refused(Errno::Invalid, "unknown command")),
+            command::BLOCK_STATUS => {
+                return Err(refused(
+                    Errno::Invalid,
+                    "block status was requested, but no NBD metadata context was negotiated",
+                ));
+            }
+            _ => return Err(refused(Errno::Invalid, "unknown NBD command")),
         };
         match self.flags & !(allowed | command_flag::FUA) {
             0 => Ok(()),
             _ => Err(refused(
                 Errno::Invalid,
-                "a command flag is unknown or does not belong to the command",
+                "an NBD command flag is unknown or not valid for this command",
             )),
         }
     }

@@ -70,7 +70,10 @@ impl Connection {
                 (self.opened, self.disk) = (Some(disk_id(&volume)), DiskState::Open(volume.id));
             }
             Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
-                tracing::warn!(socket = self.name, "the guest gets I/O errors: {error}");
+                tracing::warn!(
+                    socket = self.name,
+                    "can't open the volume, so the guest gets I/O errors: {error}"
+                );
                 (self.disk, self.plug) = (DiskState::Gone, None);
             }
             Err(error)
@@ -78,7 +81,10 @@ impl Connection {
                     || (is_running && self.device.wants_message()) =>
             {
                 if cx.may_log() {
-                    tracing::warn!(socket = self.name, "the guest waits: {error}");
+                    tracing::warn!(
+                        socket = self.name,
+                        "can't open the volume yet, so guest I/O is blocked: {error}"
+                    );
                 }
                 self.disk = DiskState::Opening(Some(cx.now() + DESCRIBE_PAUSE));
             }
@@ -184,7 +190,8 @@ impl Connection {
             let socket = &self.name;
             tracing::warn!(
                 socket,
-                "the metadata servers have not noted the handover: the target waits for them"
+                "live migration: the metadata servers have not yet recorded the volume's handover; I/O on the \
+                 destination host waits until they do"
             );
             self.end_handover();
         }

@@ -89,7 +89,7 @@ fn length(segments: &[Segment]) -> u64 {
 pub(super) fn status_address(chain: &Chain) -> Result<u64, RingError> {
     let last = chain.writable.iter().rfind(|segment| segment.bytes > 0);
     last.map(|segment| segment.address + u64::from(segment.bytes) - 1)
-        .ok_or(RingError("a request has no room for its status"))
+        .ok_or(RingError("a virtio-blk request has no buffer for its status byte"))
 }
 
 /// Parses the request in `chain`, which must have a status byte. Write data is copied here, because the guest may

@@ -54,7 +54,7 @@ impl<M: Memory> GuestMemory<M> {
     pub(super) fn add(&mut self, place: RegionLayout, mapping: M) -> Result<(), ProtocolViolation> {
         let overlaps = |(other, _): &(RegionLayout, M)| other.address < place.end() && place.address < other.end();
         if self.regions.len() >= REGIONS_MAX || self.regions.iter().any(overlaps) {
-            return Err(ProtocolViolation("regions of memory overlap, or are too many"));
+            return Err(ProtocolViolation("guest memory regions overlap, or there are too many"));
         }
         let at = self.regions.partition_point(|(other, _)| other.address < place.address);
         self.regions.insert(at, (place, mapping));

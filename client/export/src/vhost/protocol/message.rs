@@ -20,12 +20,12 @@ const CONFIG_CHANGED: u32 = 2;
 
 /// A vhost-user protocol violation by the hypervisor, with a description. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the hypervisor does not follow vhost-user: {0}")]
+#[error("vhost-user protocol error from the hypervisor: {0}")]
 pub struct ProtocolViolation(pub &'static str);
 
 impl From<DecodeError> for ProtocolViolation {
     fn from(_: DecodeError) -> ProtocolViolation {
-        ProtocolViolation("a message is too short")
+        ProtocolViolation("truncated vhost-user message")
     }
 }
 
@@ -110,7 +110,9 @@ impl Header {
         let flags = reader.u32()?;
         let payload_bytes = reader.u32()? as usize;
         if flags & (VERSION_MASK | IS_REPLY) != VERSION || payload_bytes > PAYLOAD_BYTES_MAX {
-            return Err(ProtocolViolation("a header makes no sense; is this an NBD client?"));
+            return Err(ProtocolViolation(
+                "invalid vhost-user message header; is this an NBD client?",
+            ));
         }
         Ok(Header {
             request,
@@ -143,7 +145,9 @@ impl Window {
     fn new(offset: u64, bytes: u64) -> Result<Window, ProtocolViolation> {
         match offset.checked_add(bytes) {
             Some(_) if bytes > 0 => Ok(Window { offset, bytes }),
-            _ => Err(ProtocolViolation("a region of memory is empty or endless")),
+            _ => Err(ProtocolViolation(
+                "a guest memory region is empty or overflows the address space",
+            )),
         }
     }
 
@@ -205,7 +209,7 @@ impl Message {
             }
             10 => Message::SetVringBase(ring(reader.u32()?)?, reader.u32()? as u16),
             11 => Message::GetVringBase(ring(reader.u32()?)?),
-            12 if files == 0 => return Err(ProtocolViolation("a ring has no eventfd for kicks")),
+            12 if files == 0 => return Err(ProtocolViolation("a virtqueue has no kick eventfd")),
             12 => Message::SetVringKick(ring_with_file(reader, files)?),
             13 => Message::SetVringCall(ring_with_file(reader, files)?),
             14 => Message::SetVringErr(ring_with_file(reader, files)?),
@@ -216,7 +220,7 @@ impl Message {
             21 => Message::SetBackendReqFd,
             24 => match (reader.u32()? as usize, reader.u32()? as usize) {
                 (offset, bytes) if offset + bytes <= CONFIG_BYTES_MAX => Message::GetConfig { offset, bytes },
-                _ => return Err(ProtocolViolation("it reads beyond the configuration space")),
+                _ => return Err(ProtocolViolation("read past the end of the virtio configuration space")),
             },
             31 => {
                 let _bytes = reader.u64()?;
@@ -228,7 +232,9 @@ impl Message {
                 let window = Window::decode(reader)?;
                 let (rings, ring_size) = inflight_dimensions(reader)?;
                 if window.bytes < inflight::bytes_for(rings, ring_size) {
-                    return Err(ProtocolViolation("the memory for requests in flight is too small"));
+                    return Err(ProtocolViolation(
+                        "the shared memory for tracking in-flight requests is too small",
+                    ));
                 }
                 Message::SetInflightFd {
                     window,
@@ -239,11 +245,17 @@ impl Message {
             36 => Message::GetMaxMemSlots,
             37 => Message::AddMemReg(reader.u64().map(|_padding| RegionLayout::decode(reader))??),
             38 => Message::RemMemReg(reader.u64().map(|_padding| RegionLayout::decode(reader))??),
-            _ => return Err(ProtocolViolation("it uses a feature that was not offered")),
+            _ => {
+                return Err(ProtocolViolation(
+                    "the hypervisor uses a feature that the export did not offer",
+                ));
+            }
         };
         match message.windows().len() {
             count if count == 0 || count == files => Ok(message),
-            _ => Err(ProtocolViolation("memory comes without its file")),
+            _ => Err(ProtocolViolation(
+                "a memory region was sent without its file descriptor",
+            )),
         }
     }
 
@@ -262,20 +274,22 @@ fn ring(number: u32) -> Result<usize, ProtocolViolation> {
     let number = number as usize;
     (number < RINGS_MAX)
         .then_some(number)
-        .ok_or(ProtocolViolation("it has too many rings"))
+        .ok_or(ProtocolViolation("too many virtqueues"))
 }
 
 fn ring_size(size: u32) -> Result<u16, ProtocolViolation> {
     (size.is_power_of_two() && size <= RING_SIZE_MAX.into())
         .then_some(size as u16)
-        .ok_or(ProtocolViolation("the size of a ring is no power of two up to 1024"))
+        .ok_or(ProtocolViolation(
+            "the virtqueue size must be a power of two, at most 1024",
+        ))
 }
 
 fn ring_with_file(reader: &mut Reader<'_>, files: usize) -> Result<usize, ProtocolViolation> {
     let word = reader.u64()?;
     match files == usize::from(word & HAS_NO_FILE == 0) {
         true => ring(u32::from(word as u8)),
-        false => Err(ProtocolViolation("an eventfd is missing, or is one too many")),
+        false => Err(ProtocolViolation("a message has the wrong number of eventfds")),
     }
 }
 

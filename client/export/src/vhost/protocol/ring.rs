@@ -23,7 +23,7 @@ pub(super) struct RingError(pub(super) &'static str);
 
 impl From<MemoryFault> for RingError {
     fn from(_: MemoryFault) -> RingError {
-        RingError("it names memory that the guest does not have")
+        RingError("the virtqueue refers to an address outside guest memory")
     }
 }
 
@@ -143,13 +143,17 @@ impl Ring {
         let layout = &self.layout;
         match memory.load(layout.available + 2)?.wrapping_sub(self.next_available) {
             0 => return Ok(None),
-            count if count > layout.size => return Err(RingError("it offers more requests than it has room for")),
+            count if count > layout.size => {
+                return Err(RingError(
+                    "the guest submitted more requests than the virtqueue can hold",
+                ));
+            }
             _ => {}
         }
         let head = memory.load(layout.available_at(self.next_available % layout.size))?;
         let chain = self.walk(memory, head)?;
         if std::mem::replace(&mut self.is_in_flight[usize::from(head)], true) {
-            return Err(RingError("it offers a request that is in progress"));
+            return Err(RingError("the guest resubmitted a request that is still in flight"));
         }
         self.order = self.order.wrapping_add(1);
         if let Some(marks) = marks {
@@ -172,7 +176,7 @@ impl Ring {
         let mut index = head;
         for _ in 0..=RING_SIZE_MAX {
             if u64::from(index) >= entries {
-                return Err(RingError("a descriptor is outside its table"));
+                return Err(RingError("a virtqueue descriptor index is out of range"));
             }
             let mut raw = [0; DESCRIPTOR_BYTES as usize];
             memory.read(table + DESCRIPTOR_BYTES * u64::from(index), &mut raw)?;
@@ -184,7 +188,9 @@ impl Ring {
             address.checked_add(bytes.into()).ok_or(MemoryFault)?;
             if flags & IS_INDIRECT != 0 {
                 if std::mem::replace(&mut is_indirect, true) {
-                    return Err(RingError("an indirect table names another one"));
+                    return Err(RingError(
+                        "an indirect descriptor table refers to another indirect table",
+                    ));
                 }
                 (table, entries, index) = (address, u64::from(bytes) / DESCRIPTOR_BYTES, 0);
                 continue;
@@ -192,14 +198,18 @@ impl Ring {
             match flags & IS_WRITABLE != 0 {
                 true => chain.writable.push(Segment { address, bytes }),
                 false if chain.writable.is_empty() => chain.readable.push(Segment { address, bytes }),
-                false => return Err(RingError("a readable buffer follows a writable one")),
+                false => {
+                    return Err(RingError(
+                        "a device-readable buffer follows a device-writable one in a virtio request",
+                    ));
+                }
             }
             if flags & HAS_NEXT == 0 {
                 return Ok(chain);
             }
             index = next;
         }
-        Err(RingError("a chain of descriptors does not end"))
+        Err(RingError("a virtqueue descriptor chain loops or is too long"))
     }
 
     /// Completes request `head` by adding it to the used ring. `written` is the number of bytes written to its buffers.

@@ -50,7 +50,7 @@ pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Res
             None if Instant::now() < end => tokio::time::sleep(Duration::from_millis(QUERY_POLL_MS)).await,
             None => {
                 let message = format!(
-                    "no mover has read store `{}` yet: try again, or see the movers' logs",
+                    "no mover has read backup store `{}` yet: try again, or check the movers' logs",
                     query.store
                 );
                 return Err(refusal_status(Refusal::new(Code::Busy, message)));
@@ -93,7 +93,7 @@ pub(super) async fn find(
     let BackupSelector { store, series, name } = wanted.clone();
     if series.is_empty() {
         return Err(refusal_status(invalid(
-            "name the backup's series, as `ListBackups` gives it",
+            "specify the backup's series id, as returned by `ListBackups`",
         )));
     }
     let request = ListBackupsRequest {
@@ -107,7 +107,7 @@ pub(super) async fn find(
     page.backups.into_iter().rfind(is_meant).ok_or_else(|| {
         refusal_status(match page.unreadable.pop() {
             Some(why) => Refusal::new(Code::BackupDamaged, why),
-            None => Refusal::new(Code::BackupNotFound, "there is no such backup: see `cairn backup list`"),
+            None => Refusal::new(Code::BackupNotFound, "backup not found: see `cairn backup list`"),
         })
     })
 }

@@ -118,7 +118,7 @@ async fn enqueue(
     }
     match jobs_of(call, request).await? {
         jobs if jobs.is_empty() => Err(refusal_status(invalid(
-            "another request has this id: generate a new one",
+            "this request id was already used by a different request: generate a new one",
         ))),
         jobs => Ok(CreateBackupsResponse { jobs, waits_for: None }),
     }
@@ -129,7 +129,7 @@ fn only_job(mut response: CreateBackupsResponse) -> Result<Job, Status> {
     job.ok_or_else(|| {
         refusal_status(Refusal::new(
             Code::Busy,
-            format!("the snapshot waits for {}: try again", response.waits_for()),
+            format!("the snapshot is still waiting for {}: try again", response.waits_for()),
         ))
     })
 }
@@ -146,7 +146,7 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
     let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
     if is_mixed || !is_distinct || !(1..=VOLUMES_AT_ONCE_MAX).contains(&volumes.len()) {
         return Err(refusal_status(invalid(format!(
-            "name 1 to {VOLUMES_AT_ONCE_MAX} different volumes, or `{METADATA}` alone"
+            "specify 1 to {VOLUMES_AT_ONCE_MAX} distinct volumes, or only `{METADATA}`"
         ))));
     }
     let wanted = BackupRequestSpec {
@@ -183,7 +183,7 @@ fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> JobSpec {
 fn require_name(backup: Option<BackupSelector>) -> Result<BackupSelector, Status> {
     backup
         .filter(|it| !it.name.is_empty())
-        .ok_or_else(|| refusal_status(invalid("name a backup, or say `latest`")))
+        .ok_or_else(|| refusal_status(invalid("specify a backup name, or `latest`")))
 }
 
 async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job, Status> {
@@ -196,14 +196,14 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
     let options = options.unwrap_or_default();
     if (options.take_over && options.as_of_unix_ms.is_some()) || (options.decrypt && options.kek.is_some()) {
         return Err(refusal_status(invalid(
-            "say only one of --take-over and --as-of, and only one of --decrypt and --kek",
+            "--take-over can't be combined with --as-of, and --decrypt can't be combined with --kek",
         )));
     }
     let wanted = async {
         let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
         if backup.volume == METADATA {
             return Err(refusal_status(invalid(
-                "the metadata is no volume: fetch it with `cairn backup export`",
+                "a metadata backup can't be restored as a volume: download it with `cairn backup export`",
             )));
         }
         let restore = RestoreOptions {
@@ -257,8 +257,8 @@ fn check_capacity(cluster: &ClusterView<'_>, restore: &RestoreOptions, backup: &
         return Ok(());
     }
     let message = format!(
-        "the backup has {} of data, and the cluster has room for {}: free space, add devices, or choose a --profile \
-         with fewer replicas",
+        "the backup contains {} of data, but the cluster has free space for only {}: free up space, add devices, or \
+         choose a --profile with fewer replicas",
         ByteSize(backup.data_bytes),
         ByteSize(room)
     );
@@ -292,7 +292,7 @@ async fn verify_backups(call: Call, request: VerifyBackupsRequest) -> Result<Job
             wanted.order.backup.clear();
         }
         if against_volume {
-            let message = "the backup is of no volume of this cluster: leave --against-volume out";
+            let message = "the backup does not belong to a volume of this cluster: omit --against-volume";
             let owner = wanted
                 .order
                 .owner

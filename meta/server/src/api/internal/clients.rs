@@ -158,7 +158,7 @@ async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result
     let volume = call.target_volume(request.volume.take())?;
     let claim = request
         .to_claim()
-        .ok_or_else(|| invalid("a field of the claim is missing or invalid"));
+        .ok_or_else(|| invalid("the request to claim the volume has a missing or invalid field"));
     let response = call.propose(
         |_, _| {
             Ok(command::ClaimVolume {
@@ -308,7 +308,7 @@ async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGrou
 async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Result<ConfigureGroupsResponse, Status> {
     let change = |change: GroupChange| {
         if change.cause.len() > TEXT_BYTES_MAX {
-            return Err(invalid(format!("a cause has at most {TEXT_BYTES_MAX} bytes")));
+            return Err(invalid(format!("`cause` must be at most {TEXT_BYTES_MAX} bytes long")));
         }
         Ok(command::GroupChange {
             index: group_index(change.index)?,
@@ -373,7 +373,7 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
     let level = call.level();
     let own = call.calls.identity();
     let capability = Capability::decode(&mut Reader::new(&request.capability));
-    let capability = capability.map_err(|error| refusal_status(invalid(format!("the capability: {error}"))))?;
+    let capability = capability.map_err(|error| refusal_status(invalid(format!("invalid capability (attachment token): {error}"))))?;
     let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refusal_status)?;
     volume
         .table
@@ -389,7 +389,7 @@ async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<Rep
             let mut keys = known.into_iter().flat_map(|known| known.keys()).chain([key]);
             if !is_proof || keys.all(|key| key != capability.key) {
                 let message = format!(
-                    "`{}` shows no grant of volume {}: attach it anew",
+                    "`{}` presented no valid proof of its attachment to volume {}: reattach the volume",
                     access.name, volume.volume
                 );
                 return Err(Refusal::new(Code::Denied, message));

@@ -20,14 +20,14 @@ service! {
 async fn check_host(call: Call, request: CheckHostRequest) -> Result<CheckHostResponse, Status> {
     let address = Some(&request.address).filter(|address| !address.is_empty());
     let address = address.map(|address| address.parse::<SocketAddr>()).transpose();
-    let address = address.map_err(|_| refusal_status(invalid("write the address as IP:PORT")))?;
+    let address = address.map_err(|_| refusal_status(invalid("the address must have the form IP:PORT")))?;
     let read = call.read_and_update_leader(move |leader, cx, access| leader.handle_host_check(cx, access, &request));
     let mut response = read.await?;
     if let Some(address) = address {
         let connect = tokio::net::TcpStream::connect(address);
         response.unreachable = match tokio::time::timeout(Duration::from_millis(CONNECT_BACK_MS), connect).await {
             Ok(connected) => connected.err().map(|error| error.to_string()),
-            Err(_) => Some("no answer".to_string()),
+            Err(_) => Some("connection timed out".to_string()),
         };
     }
     Ok(response)

@@ -30,7 +30,7 @@ fn check_count(samples: usize) -> Result<(), Status> {
     match samples {
         ..=LOAD_SAMPLES_MAX => Ok(()),
         _ => Err(crate::api::call::refusal_status(invalid(format!(
-            "a report has at most {LOAD_SAMPLES_MAX} samples"
+            "a load report may contain at most {LOAD_SAMPLES_MAX} samples"
         )))),
     }
 }

@@ -44,7 +44,8 @@ impl ServiceContext {
             return Err(refuse(
                 Code::InvalidArgument,
                 format!(
-                    "this is metadata server {}, not {}: are two addresses mixed up?",
+                    "this is metadata server {}, but the message is addressed to server {}: check the configured \
+                     addresses",
                     self.id, piece.to
                 ),
             ));
@@ -71,7 +72,7 @@ impl ServiceContext {
         let check = self.handle.read_local(move |_, cx| match cx.state.cluster() {
             Some(own) if own.0[..] != cluster_id[..] => Err(Refusal::new(
                 Code::ForeignCluster,
-                "this metadata server belongs to another cluster: are two addresses mixed up?",
+                "this metadata server belongs to a different cluster: check the configured addresses",
             )),
             _ => Ok(()),
         });
@@ -86,14 +87,14 @@ async fn check_reachable(identity: &Identity, id: u64, address: &str) -> Result<
     let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_RESPONSE_MS));
     let found = match client.status_of(address).await {
         Ok(status) if status.answered_by == id => return Ok(()),
-        Ok(status) => format!("metadata server {} answers there", status.answered_by),
+        Ok(status) => format!("that address belongs to metadata server {}", status.answered_by),
         Err(error) => error.message,
     };
     Err(refuse(
         Code::MemberUnreachable,
         format!(
-            "the leader does not reach metadata server {id} at {address}, where it says that it is ({found}): give it the address at \
-             which the others reach it (`--advertise`), and see that no firewall is between them"
+            "the leader can't reach metadata server {id} at its advertised address {address} ({found}): set \
+             `--advertise` to an address that the other servers can reach, and check that no firewall blocks it"
         ),
     ))
 }

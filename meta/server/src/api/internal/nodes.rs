@@ -33,7 +33,7 @@ service! {
 
 fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> {
     if device.addresses.len() > ADDRESSES_MAX {
-        return Err(invalid(format!("a device has at most {ADDRESSES_MAX} addresses")));
+        return Err(invalid(format!("a device may have at most {ADDRESSES_MAX} addresses")));
     }
     Ok(DeviceRegistration {
         id: device_id(device.id.as_ref())?,
@@ -66,7 +66,7 @@ async fn signed_part(
 async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
     if request.devices.len() > DEVICES_PER_NODE_MAX {
         return Err(refusal_status(invalid(format!(
-            "a node serves at most {DEVICES_PER_NODE_MAX} devices"
+            "a node may have at most {DEVICES_PER_NODE_MAX} devices"
         ))));
     }
     let devices: Result<Vec<_>, Refusal> = request.devices.iter().map(registration).collect();
@@ -121,7 +121,7 @@ async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportU
 async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportFoundResponse, Status> {
     if request.volumes.len() > FOUND_PAGE_MAX {
         return Err(refusal_status(invalid(format!(
-            "a page has at most {FOUND_PAGE_MAX} volumes"
+            "a page of a recovery report may contain at most {FOUND_PAGE_MAX} volumes"
         ))));
     }
     let node = NodeId(request.node_id);
@@ -153,7 +153,7 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
             tracing::warn!(
                 by = call.caller.name,
                 volumes = forged,
-                "ignoring reports that the root has not signed"
+                "ignoring volume reports that are not signed with the cluster key"
             );
         }
     }
@@ -167,7 +167,7 @@ async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportF
 async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result<ReportInventoryResponse, Status> {
     if request.groups.len() > INVENTORY_PAGE_MAX {
         return Err(refusal_status(invalid(format!(
-            "a page of an inventory has at most {INVENTORY_PAGE_MAX} groups"
+            "a page of a device inventory may contain at most {INVENTORY_PAGE_MAX} groups"
         ))));
     }
     let proof = signed_part(&call, request.proof.as_ref()).await?;

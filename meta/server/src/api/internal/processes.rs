@@ -50,7 +50,8 @@ fn export_of(call: &Call, request: &ReportExportRequest) -> Option<Export> {
 async fn report_export(call: Call, request: ReportExportRequest) -> Result<ReportExportResponse, Status> {
     let export = export_of(&call, &request).ok_or_else(|| {
         refusal_status(invalid(format!(
-            "an export reports texts of 1 to {TEXT_BYTES_MAX} bytes, and at most {EXPORT_IDS_MAX} ids"
+            "invalid export report: text fields must be 1 to {TEXT_BYTES_MAX} bytes long, and at most \
+             {EXPORT_IDS_MAX} ids are allowed"
         )))
     })?;
     let reported = export.clone();
@@ -115,7 +116,7 @@ fn request_diagnostics(
         _ => None,
     };
     let principal = principal
-        .ok_or_else(|| invalid("this server knows no such process"))?
+        .ok_or_else(|| invalid("the requested process is unknown to this metadata server"))?
         .clone();
     let open = &mut requests.0;
     open.retain(|it| !it.caller.is_closed());
@@ -152,7 +153,7 @@ async fn collect_diagnostics(call: Call, request: CollectDiagnosticsRequest) -> 
     receiver.ok_or_else(|| {
         refusal_status(Refusal::new(
             Code::Unreachable,
-            "the process has not answered: check its host",
+            "the process did not respond to the diagnostics request: check its host",
         ))
     })
 }

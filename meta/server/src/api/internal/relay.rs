@@ -107,7 +107,7 @@ pub(super) async fn forward(call: Call, request: HeartbeatRequest) -> Result<Hea
     let failed = || {
         refusal_status(Refusal::new(
             Code::Busy,
-            "the heartbeat was not relayed: send it to the leader",
+            "the heartbeat could not be relayed: send it directly to the leader",
         ))
     };
     let mut relayed = RelayedHeartbeat {
@@ -136,7 +136,7 @@ pub(super) async fn forward(call: Call, request: HeartbeatRequest) -> Result<Hea
 pub(super) async fn process_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
     if request.heartbeats.len() > RELAY_BATCH_MAX.0 {
         return Err(refusal_status(invalid(format!(
-            "a batch has at most {} heartbeats",
+            "a batch may contain at most {} heartbeats",
             RELAY_BATCH_MAX.0
         ))));
     }

@@ -41,7 +41,7 @@ pub(super) async fn get_revoked(call: Call, request: GetRevokedRequest) -> Resul
 pub(super) async fn restore_revoked(call: &Call, pages: &[Vec<u8>]) -> Result<(), Status> {
     if pages.len() > PAGES_PER_CALL_MAX {
         return Err(refusal_status(invalid(format!(
-            "a report has at most {PAGES_PER_CALL_MAX} pages of revoked keys"
+            "a report may contain at most {PAGES_PER_CALL_MAX} pages of revoked keys"
         ))));
     }
     let own = call.calls.identity();

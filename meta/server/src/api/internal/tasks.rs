@@ -55,11 +55,11 @@ pub(crate) async fn handle_task_response(
 ) -> Result<internal::AnswerTaskResponse, Status> {
     if request.answers.len() > TASKS_QUEUED_MAX {
         return Err(refusal_status(invalid(format!(
-            "at most {TASKS_QUEUED_MAX} tasks can be answered at a time"
+            "a request may contain at most {TASKS_QUEUED_MAX} task responses"
         ))));
     }
     let responses: Result<Vec<_>, _> = request.answers.iter().map(TaskResponse::try_from).collect();
-    let responses = responses.map_err(|error| refusal_status(invalid(format!("an answer can't be read: {error}"))))?;
+    let responses = responses.map_err(|error| refusal_status(invalid(format!("malformed task response: {error}"))))?;
     let recorded = call.update_leader(move |leader, cx, access| {
         cx.check_leader()?;
         for response in responses {

@@ -279,7 +279,7 @@ impl<'a> Pool<'a> {
             match self.best_move(round, &from, purpose, &is_pair) {
                 Ok((id, vacancy, to)) => {
                     let cause = format!(
-                        "balancing: its device holds {} %, and the new one {} %",
+                        "balancing: the source device is {} % full, the target device {} %",
                         from.percent_with(0),
                         to.percent_with(0)
                     );

@@ -78,7 +78,7 @@ impl MisplacedScan {
             .choose(&vacancy, |device| round.traffic.has_free_slot(device));
         if let Some(to) = chosen {
             self.without_target.remove(&id);
-            let cause = "its device does not fit the volume's medium or profile".to_string();
+            let cause = "the replica's device does not match the volume's medium or profile".to_string();
             round.begin(id, (from, to), MovePurpose::Profile, cause);
         } else if round.traffic.moves.is_empty() && self.known.contains(&id) {
             self.without_target.insert(id);

@@ -65,7 +65,10 @@ impl Group {
         }
         for (layer, range) in runs {
             if cx.settings.layout.group_of(range.chunk()) != self.index {
-                let message = format!("it says that {range} is damaged, which is not of group {}", self.index);
+                let message = format!(
+                    "the device reported damage in blocks {range}, which do not belong to group {}",
+                    self.index
+                );
                 return cx.log_refusal(member, message);
             }
             // The report may be based on an older view table, so map the layer to its current view.

@@ -177,7 +177,10 @@ impl Group {
         let stream = usize::from(slot != compare.source);
         if !has_only_known_views(&page, &cx.views.table) || !compare.streams[stream].take(page) {
             let m = self.replicas[slot].member;
-            cx.log_refusal(m, "it listed its blocks out of order, or in unknown views".to_string());
+            cx.log_refusal(
+                m,
+                "protocol error: the device listed blocks out of order, or in unknown snapshots".to_string(),
+            );
             return self.compare_lost(cx, target, id);
         }
         self.touch(cx);

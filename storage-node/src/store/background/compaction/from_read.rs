@@ -44,7 +44,7 @@ impl Compaction {
             || states.len() != at.range.count() as usize
             || bytes.iter().map(Bytes::len).sum::<usize>() != data
         {
-            let error = StoreError::Invalid("it is not what a read has returned");
+            let error = StoreError::Invalid("the data to compact does not match the result of a read");
             return cx.io.fail(ticket, error);
         }
         let mut job = Job::new(ticket, ScrubCursor::START, true);

@@ -73,8 +73,8 @@ impl From<DecodeError> for HeaderError {
 impl fmt::Display for HeaderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            HeaderError::NotARecord => f.write_str("it is not a record of this log"),
-            HeaderError::Undecodable(error) => write!(f, "a record is not understood: {error}"),
+            HeaderError::NotARecord => f.write_str("the block is not a record of this device's write-ahead log"),
+            HeaderError::Undecodable(error) => write!(f, "can't decode a write-ahead log record: {error}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-# client/guide/install/ansible.md explains them. cairn_package and cairn_admin_host have no default.
+# client/guide/install/ansible.md describes these variables. cairn_package and cairn_admin_host have no default.
 cairn_roles: [node, hypervisor]
 cairn_devices: []
 cairn_name: "{{ inventory_hostname }}"

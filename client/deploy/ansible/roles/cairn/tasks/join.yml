@@ -1,14 +1,14 @@
-- name: Look for a configuration
+- name: Check for an existing configuration
   ansible.builtin.stat:
     path: /etc/cairn/cairn.toml
   register: cairn_config
 
-- name: Look for the credential of a run that has failed
+- name: Check for a credential left by a failed run
   ansible.builtin.stat:
     path: "{{ cairn_join_file }}"
   register: cairn_left
 
-- name: Give a new host its credential
+- name: Issue a credential to a new host
   when: not (cairn_config.stat.exists or cairn_left.stat.exists or ansible_check_mode)
   block:
     - name: Create the credential
@@ -19,11 +19,11 @@
       failed_when: false
       no_log: true
 
-    # no_log hides the error too.
-    - name: Say why there is no credential
+    # no_log also hides the error message.
+    - name: Report why the credential could not be created
       ansible.builtin.fail:
         msg: >-
-          {{ cairn_admin_host }} says: {{ cairn_credential.stderr or cairn_credential.msg }}
+          {{ cairn_admin_host }} reported: {{ cairn_credential.stderr or cairn_credential.msg }}
           (If there is no cluster yet, add -e cairn_new_cluster=true.)
       when: cairn_credential.rc != 0
 
@@ -35,7 +35,7 @@
       no_log: true
 
 # Metadata servers join one at a time.
-- name: Set the host up
+- name: Set up the host
   ansible.builtin.command:
     argv: "{{ ['cairn', 'setup', 'join'] + ([cairn_join_file] if cairn_has_file else []) + cairn_options }}"
   vars:

@@ -1,7 +1,7 @@
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
-# Only on request: a host that was installed anew must not create a second cluster.
+# Only on request: a reinstalled host must not create a second cluster.
 - name: Create the cluster
   ansible.builtin.command:
     argv: "{{ ['cairn', 'setup', 'new', '--role', cairn_roles | join(',')] + cairn_options }}"

@@ -3,8 +3,8 @@
   vars:
     cairn_allows_downgrade: true
 
-# Not by the result of the installation: a run that has failed must go on where it was.
-- name: Find the services that run another program
+# Independent of the installation result, so that a failed run resumes where it stopped.
+- name: Find the services that still run the old binary
   ansible.builtin.shell: |
     for unit in cairn-meta cairn-node cairn-mover cairn-export cairn-block; do
       process=$(systemctl show --property MainPID --value $unit)
@@ -14,19 +14,19 @@
   changed_when: false
   check_mode: false
 
-- name: Replace them
+- name: Switch these services to the new binary
   vars:
     cairn_exports: "{{ cairn_stale.stdout_lines | intersect(['cairn-export', 'cairn-block']) }}"
     cairn_others: "{{ cairn_stale.stdout_lines | difference(cairn_exports) }}"
     cairn_is_needed: "{{ cairn_others | intersect(['cairn-meta', 'cairn-node']) | length > 0 }}"
   block:
-    - name: Wait until the cluster can do without the host
+    - name: Wait until the host can be restarted safely
       ansible.builtin.command:
         argv: "{{ ['cairn', 'upgrade', 'wait', cairn_name] + cairn_wait_options }}"
       delegate_to: "{{ cairn_admin_host }}"
       when: cairn_is_needed
 
-    - name: Let the exports take their connections over
+    - name: Reload the exports, keeping their connections
       ansible.builtin.command:
         argv: "{{ ['systemctl', 'reload'] + cairn_exports }}"
       when: cairn_exports | length > 0

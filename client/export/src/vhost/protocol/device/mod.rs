@@ -308,13 +308,13 @@ impl<M: Memory> Device<M> {
     fn set_inflight_region(&mut self, marks: InflightRegion<M>) -> Result<(), ProtocolViolation> {
         if self.queues.iter().any(|queue| queue.ring.is_some()) {
             return Err(ProtocolViolation(
-                "it replaces the memory for requests in flight while a ring runs",
+                "the shared memory for tracking in-flight requests was replaced while a virtqueue was running",
             ));
         }
         if let Some(disk) = self.disk {
             if marks.volume().is_some_and(|volume| volume != disk.volume) {
                 return Err(ProtocolViolation(
-                    "its guest runs on another volume, which had this name before",
+                    "the guest was started on a different volume that previously had this name",
                 ));
             }
             // This cannot fail: the size of the memory was checked when the message was decoded.
@@ -331,7 +331,7 @@ impl<M: Memory> Device<M> {
             let addresses = queue.addresses.map(|at| self.memory.translate(at));
             let ([Some(descriptors), Some(used), Some(available)], 1..) = (addresses, size) else {
                 return Err(ProtocolViolation(
-                    "it starts a ring that has no size, or no place in shared memory. Give QEMU `-object \
+                    "a virtqueue was started without a size, or outside shared memory. Start QEMU with `-object \
                      memory-backend-memfd,id=m,size=SIZE,share=on -machine memory-backend=m`",
                 ));
             };
@@ -341,7 +341,7 @@ impl<M: Memory> Device<M> {
                 .is_some_and(|marks| !marks.covers(number, size))
             {
                 return Err(ProtocolViolation(
-                    "a ring does not fit the memory for requests in flight",
+                    "a virtqueue does not fit in the shared memory for tracking in-flight requests",
                 ));
             }
             let layout = Layout {
